@@ -48,12 +48,12 @@ function(add_nccl_plugin target layer map)
   set_target_properties(${target} PROPERTIES INSTALL_RPATH "$ORIGIN" LINKER_LANGUAGE CXX LINK_DEPENDS "${map}")
   target_link_libraries(${target} PRIVATE theseus)
   target_link_options(${target} PRIVATE "LINKER:--version-script=${map}" "LINKER:-z,nodelete" ${theseus_complete})
+  # A RUNPATH would hide the program's RPATH, in which NCCL also looks for the site's plugins.
+  target_link_options(${target} PRIVATE "LINKER:--disable-new-dtags")
   install(TARGETS ${target} LIBRARY DESTINATION theseus_py/lib COMPONENT wheel)
 endfunction()
 add_nccl_plugin(nccl-net-theseus theseus_net_plugin "${PROJECT_SOURCE_DIR}/csrc/net_plugin/plugin.map")
 add_nccl_plugin(nccl-profiler-theseus theseus_profiler "${PROJECT_SOURCE_DIR}/csrc/profiler/profiler.map")
-# A RUNPATH would hide the program's RPATH, in which NCCL also looks for the site's profiler.
-target_link_options(nccl-profiler-theseus PRIVATE "LINKER:--disable-new-dtags")
 
 # --- What others need to build against libnccl: the headers, and a pkg-config file that finds itself.
 file(GLOB public_headers CONFIGURE_DEPENDS "${nccl_folder}/include/*.h" "${PROJECT_SOURCE_DIR}/csrc/runtime/include/*.h")

@@ -86,8 +86,7 @@ class Plugin:
         if isinstance(library, str):
             library = c.addressof(c.c_char.in_dll(c.CDLL(library), f"ncclNetPlugin_v{version}"))
         table = (c.c_void_p * (1 + len(names))).from_address(library)
-        self.name = c.string_at(table[0] or 0).decode()
-        self.functions = {name: c.CFUNCTYPE(c.c_int)(at) for name, at in zip(names, table[1:], strict=True) if at}
+        self.functions = {"init": c.CFUNCTYPE(c.c_int)(table[1])}
         self._logger = _LOGGER(self._log)
         self._config = c.c_int(traffic_class)
         self._handles: dict[bytes, Any] = {}  # a transport may keep the state of connect in them
@@ -101,6 +100,9 @@ class Plugin:
             config.value = -1
         else:
             self.call("init", self._logger, *self._profiler)
+        # init may have changed the table.
+        self.name = c.string_at(table[0] or 0).decode()
+        self.functions = {name: c.CFUNCTYPE(c.c_int)(at) for name, at in zip(names, table[1:], strict=True) if at}
 
     def _log(self, level: int, _flags: int, _file: bytes, _line: int, text: bytes, first: int) -> None:
         if level == 2:
@@ -130,6 +132,12 @@ class Plugin:
         self.call("getProperties", device, c.byref(properties))
         assert memory.endswith(_GUARD)
         return properties
+
+    def fuse(self, parts: Sequence[int]) -> int:
+        """Returns the new device."""
+        device = c.c_int(-1)
+        self.call("makeVDevice", c.byref(device), (c.c_int * 9)(len(parts), *parts))
+        return device.value
 
     def listen(self, device: int = 0) -> tuple[c.c_void_p | None, bytes]:
         """Returns the listener and its handle."""

@@ -112,7 +112,7 @@ struct DataPath {
   Code (*receive)(void* receiver, int count, void** data, size_t* sizes, int* tags, void** regions, void** events,
                   void** request);
   TestAndClose finish;
-  void (*fuse_devices)();
+  Code (*fuse_devices)(int* device, int* count_and_parts);
 };
 
 struct Plugin10 {

@@ -1,5 +1,6 @@
 #include "net_plugin/control.h"
 
+#include <algorithm>
 #include <set>
 
 #include "base/env.h"
@@ -10,7 +11,7 @@ namespace theseus::nccl_net {
 namespace {
 
 enum FrameKind : uint32_t {
-  kPeer = 1,   // the rail of its device, and the record
+  kPeer = 1,   // the rails of its device, and the record
   kIntroduce,  // from the sender: this connection introduces the agents
   kMember,     // of Membership
   kFirstOfDataPath = 16,
@@ -36,7 +37,7 @@ CommId Control::id_of(const Hello& hello) {
                    "connection " + std::to_string(hello.rail) + " " + std::to_string(hello.channel));
 }
 
-std::shared_ptr<Control> Control::dial(const Process& process, int rail, const Id128& listener,
+std::shared_ptr<Control> Control::dial(const Process& process, const std::vector<int>& rails, const Id128& listener,
                                        std::vector<Address> addresses) {
   const Id128 random = random_id();
   const Hello hello{.communicator = listener,
@@ -45,7 +46,7 @@ std::shared_ptr<Control> Control::dial(const Process& process, int rail, const I
                     .destination = kReceiver,
                     .rail = static_cast<int32_t>(random.high),
                     .channel = static_cast<int32_t>(random.low)};
-  auto control = std::make_shared<Control>(process, id_of(hello), kSender, rail);
+  auto control = std::make_shared<Control>(process, id_of(hello), kSender, rails);
   process.server->loop().post([control, hello, addresses = std::move(addresses)] {
     FrameSession::Options options = control->session_options();
     options.addresses = addresses;
@@ -55,8 +56,9 @@ std::shared_ptr<Control> Control::dial(const Process& process, int rail, const I
   return control;
 }
 
-std::shared_ptr<Control> Control::accept(const Process& process, int rail, const Hello& hello, Socket socket) {
-  auto control = std::make_shared<Control>(process, id_of(hello), kReceiver, rail);
+std::shared_ptr<Control> Control::accept(const Process& process, const std::vector<int>& rails, const Hello& hello,
+                                         Socket socket) {
+  auto control = std::make_shared<Control>(process, id_of(hello), kReceiver, rails);
   control->session_ = FrameSession::accept(*process.server, hello, std::move(socket), control->session_options());
   control->send_self();
   return control;
@@ -114,12 +116,15 @@ Result<bool> Control::has_met() const {
 void Control::take(const Frame& frame) {
   if (frame.type == kPeer && peers_.empty()) {
     WireReader in(frame.payload);
-    const auto rail = in.number<uint32_t>();
+    std::vector<int> rails(in.number<uint8_t>());
+    for (int& rail : rails) rail = in.number<uint16_t>();
     Result<Peer> other = decode_peer(in.raw(in.left()));
     if (!other.ok()) return end(other.status().message());
-    if (other->server.empty() || other->backups >= other->rails.size() || rail >= other->own_rails())
+    const auto is_unknown = [&](int rail) { return std::cmp_greater_equal(rail, other->own_rails()); };
+    if (other->server.empty() || other->backups >= other->rails.size() || std::ranges::any_of(rails, is_unknown) ||
+        rails.empty() != rails_of(rank_).empty())
       return end("it names no NIC");
-    meet(std::move(*other), static_cast<int>(rail));
+    meet(std::move(*other), rails);
   } else if (frame.type >= kFirstOfDataPath && unheard_.size() < kMaxUnheardFrames) {
     listener_ ? listener_(frame) : unheard_.push_back(frame);
   } else if (frame.type == kIntroduce && rank_ == kReceiver && !peers_.empty() && membership_ == nullptr) {
@@ -132,16 +137,19 @@ void Control::take(const Frame& frame) {
 }
 
 void Control::send_self() {
-  session_->send(kPeer, WireWriter().number(static_cast<uint32_t>(rail_of(rank_))).raw(encode(process_.self)).take());
+  WireWriter out;
+  out.number(static_cast<uint8_t>(rails_of(rank_).size()));
+  for (const int rail : rails_of(rank_)) out.number(static_cast<uint16_t>(rail));
+  session_->send(kPeer, out.raw(encode(process_.self)).take());
 }
 
-void Control::meet(Peer other, int rail) {
+void Control::meet(Peer other, const std::vector<int>& rails) {
   session_->add_addresses(listeners_of(process_.self, other));
   {
     const std::lock_guard lock(mutex_);
     peers_.assign(2, process_.self);
     peers_[1 - rank_] = std::move(other);
-    rails_[1 - rank_] = rail;
+    rails_[1 - rank_] = rails;
   }
   const Peer& own = peers_[kSender];
   const Peer& receiver = peers_[kReceiver];

@@ -16,7 +16,7 @@
 #include "bootstrap/control/departures.h"
 #include "bootstrap/frame_session.h"
 #include "hot_swap/membership.h"
-#include "net_plugin/device.h"
+#include "net_plugin/process.h"
 
 namespace theseus::nccl_net {
 
@@ -27,15 +27,17 @@ inline constexpr int kReceiver = 1;
 class Control : public std::enable_shared_from_this<Control> {
  public:
   // Both stay open until close(), or until the other end closes.
-  static std::shared_ptr<Control> dial(const Process& process, int rail, const Id128& listener,
+  static std::shared_ptr<Control> dial(const Process& process, const std::vector<int>& rails, const Id128& listener,
                                        std::vector<Address> addresses);
   // On the watch thread, as is offer(), which takes the further connections with the same id_of().
-  static std::shared_ptr<Control> accept(const Process& process, int rail, const Hello& hello, Socket socket);
+  static std::shared_ptr<Control> accept(const Process& process, const std::vector<int>& rails, const Hello& hello,
+                                         Socket socket);
   void offer(const Hello& hello, Socket socket);
   static CommId id_of(const Hello& hello);
-  // `rank`: kSender or kReceiver. `rail`: of the device that NCCL has chosen for this end.
-  Control(const Process& process, const CommId& id, int rank, int rail)
-      : process_(process), id_(id), rank_(rank), rails_{rail, rail} {}
+  // `rank`: kSender or kReceiver. `rails`: of the device that NCCL has chosen for this end; none if that is a device
+  // of the site's plugin.
+  Control(const Process& process, const CommId& id, int rank, const std::vector<int>& rails)
+      : process_(process), id_(id), rank_(rank), rails_{rails, rails} {}
   void close(std::string why = "it was closed here");
 
   // Frames of the data path, whose types are from 16 on. The listener runs on the watch thread. It gets all that have
@@ -48,10 +50,11 @@ class Control : public std::enable_shared_from_this<Control> {
   int rank() const { return rank_; }
   // Whether the ends know each other. An error if they never will.
   Result<bool> has_met() const;
-  // These three once they do.
+  // These four once they do.
   const std::vector<Peer>& both() const { return peers_; }
   const Peer& other() const { return peers_[static_cast<size_t>(1 - rank_)]; }
-  int rail_of(int rank) const { return rails_[static_cast<size_t>(rank)]; }
+  const std::vector<int>& rails_of(int rank) const { return rails_[static_cast<size_t>(rank)]; }
+  int rail_of(int rank) const { return rails_of(rank).front(); }
   const std::shared_ptr<Departures>& departures() const { return departures_; }
   bool other_has_left() const { return departures_->count() > 0; }
 
@@ -60,14 +63,14 @@ class Control : public std::enable_shared_from_this<Control> {
   FrameSession::Options session_options();
   void take(const Frame& frame);
   void send_self();
-  void meet(Peer other, int rail);
+  void meet(Peer other, const std::vector<int>& rails);
   void introduce_agents();
   void end(const std::string& why);
 
   const Process& process_;
   const CommId id_;
   const int rank_;
-  std::array<int, 2> rails_;
+  std::array<std::vector<int>, 2> rails_;
   const std::shared_ptr<Departures> departures_ = std::make_shared<Departures>(2);
   mutable std::mutex mutex_;  // guards peers_, which only the watch thread writes
   std::vector<Peer> peers_;

@@ -1,4 +1,4 @@
-// One end of one of NCCL's connections, over RDMA (rdma/) or TCP (tcp/).
+// One end of one of NCCL's connections, over RDMA (rdma/), TCP (tcp/) or the site's plugin (site/).
 #pragma once
 
 #include <cstddef>
@@ -33,8 +33,9 @@ struct Memory {
 struct Buffer {
   void* data;
   size_t bytes;
-  int tag;       // a send goes to the first buffer of a grouped receive that has its tag
-  void* region;  // from register_memory(), or null
+  int tag;                // a send goes to the first buffer of a grouped receive that has its tag
+  void* region;           // from register_memory(), or null
+  void* event = nullptr;  // of NCCL's profiler
 };
 
 // Thread-safe. A failure is final, and concerns the requests that are not done.

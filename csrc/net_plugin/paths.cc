@@ -22,6 +22,19 @@ NicId id_at(const Control& control, size_t rank, int rail) {
   return std::cmp_less(rail, nics.size()) ? nics[static_cast<size_t>(rail)] : 0;
 }
 
+// The ports of two fused devices pair up in turn, as NCCL's queue pairs do. Those that no route joins are left out.
+std::vector<RailPair> chosen_pairs(const Control& control) {
+  std::vector<RailPair> pairs;
+  if (!uses_verbs(control.both())) return pairs;
+  const std::vector<int>&own = control.rails_of(kSender), &peer = control.rails_of(kReceiver);
+  for (size_t turn = 0; turn < std::min(std::max(own.size(), peer.size()), kMaxPaths); ++turn) {
+    const RailPair pair{own[turn % own.size()], peer[turn % peer.size()]};
+    const Attachment from = nic_at(control, kSender, pair.own), to = nic_at(control, kReceiver, pair.peer);
+    if ((!from.confined && !to.confined) || from.address.in_subnet(to.address, to.prefix)) pairs.push_back(pair);
+  }
+  return pairs;
+}
+
 }  // namespace
 
 std::vector<RailPair> paths_of(const Control& control) {
@@ -30,20 +43,19 @@ std::vector<RailPair> paths_of(const Control& control) {
   PeerRails rails = RailMap(peers, rdma).between(kSender, kReceiver);
   std::vector<RailPair>& paths = rails.pairs;
   paths.resize(static_cast<size_t>(std::max(rails.primary, 1)));
-  const RailPair chosen{control.rail_of(kSender), control.rail_of(kReceiver)};
   // So the connections of different NICs try different ones first.
-  const auto own = std::ranges::find(paths, chosen.own, &RailPair::own);
+  const auto own = std::ranges::find(paths, control.rail_of(kSender), &RailPair::own);
   std::ranges::rotate(paths, own);
-  const Attachment from = nic_at(control, kSender, chosen.own), to = nic_at(control, kReceiver, chosen.peer);
-  const bool routed = (!from.confined && !to.confined) || from.address.in_subnet(to.address, to.prefix);
-  if (rdma && routed && paths.front() != chosen) paths.insert(paths.begin(), chosen);
+  const std::vector<RailPair> chosen = chosen_pairs(control);
+  for (const RailPair pair : chosen) std::erase(paths, pair);
+  paths.insert(paths.begin(), chosen.begin(), chosen.end());
   // The receiver follows the sender's setting.
   const bool spares = control.rank() == kReceiver || settings::failover();
-  paths.resize(std::min(paths.size(), spares ? kMaxPaths : 1));
+  paths.resize(std::min(paths.size(), spares ? kMaxPaths : own_paths(control)));
   return paths;
 }
 
-size_t own_paths(const Control& /*control*/) { return 1; }
+size_t own_paths(const Control& control) { return std::max<size_t>(chosen_pairs(control).size(), 1); }
 
 Detours detours_of(const Control& control, const std::vector<RailPair>& paths, const Detours::Timing& timing) {
   std::vector<PathRecords> records;

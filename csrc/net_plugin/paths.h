@@ -8,8 +8,8 @@
 
 namespace theseus::nccl_net {
 
-// At most kMaxPaths. The first joins the devices that NCCL has chosen, if a route can. The others are the rails that
-// follow it. RailPair::own is the sender's.
+// At most kMaxPaths. The first ones join the devices that NCCL has chosen, if a route can. The others are the rails
+// that follow them. RailPair::own is the sender's.
 std::vector<RailPair> paths_of(const Control& control);
 // How many of them, from the first on, join those devices.
 size_t own_paths(const Control& control);

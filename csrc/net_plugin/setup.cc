@@ -13,6 +13,9 @@ namespace {
 
 // The last character is the version of the handle, the control frames and the data paths.
 constexpr std::string_view kHandleMagic = "THESNET4";
+constexpr std::string_view kWrapperMagic = "THESITE1";
+
+std::string_view magic_for(const std::vector<int>& rails) { return rails.empty() ? kWrapperMagic : kHandleMagic; }
 
 constexpr size_t kHandleAddresses = 4;  // the control connection learns the others
 static_assert(kHandleMagic.size() + sizeof(Id128) + 1 + kHandleAddresses * Address::kWireBytes <= kHandleBytes);
@@ -22,20 +25,20 @@ struct Handle {
   std::vector<Address> addresses;
 };
 
-void write_handle(const Id128& listener, const Peer& self, void* handle) {
+void write_handle(std::string_view magic, const Id128& listener, const Peer& self, void* handle) {
   std::vector<Address> addresses = listeners_of(Peer(), self);
   addresses.resize(std::min(addresses.size(), kHandleAddresses));
   WireWriter out;
-  out.raw(kHandleMagic).number(listener.high).number(listener.low).number(static_cast<uint8_t>(addresses.size()));
+  out.raw(magic).number(listener.high).number(listener.low).number(static_cast<uint8_t>(addresses.size()));
   for (const Address& address : addresses) out.raw(address.encode());
   std::string bytes = out.take();
   bytes.resize(kHandleBytes);
   bytes.copy(static_cast<char*>(handle), kHandleBytes);
 }
 
-Result<Handle> read_handle(const void* bytes, const Peer& self) {
+Result<Handle> read_handle(std::string_view magic, const void* bytes, const Peer& self) {
   WireReader in({static_cast<const char*>(bytes), kHandleBytes});
-  const bool ours = in.raw(kHandleMagic.size()) == kHandleMagic;
+  const bool ours = in.raw(magic.size()) == magic;
   Handle handle{{in.number<uint64_t>(), in.number<uint64_t>()}, {}};
   const auto count = in.number<uint8_t>();
   for (size_t index = 0; index < count; ++index) {
@@ -44,15 +47,16 @@ Result<Handle> read_handle(const void* bytes, const Peer& self) {
   }
   if (ours && count > 0 && handle.addresses.size() == count) return handle;
   return Status::usage(
-      "the handle is not from this version of the Theseus plugin: give all ranks the same NCCL_NET_PLUGIN and release");
+      "the other rank has chosen another transport, or runs another version of Theseus: give all ranks the same "
+      "release, NCCL_NET_PLUGIN and settings. If the hosts' NICs or plugins differ, set NCCL_NET=Theseus");
 }
 
 // One connection, from the first call of connect() to the last.
 class Attempt {
  public:
-  Attempt(const Process& process, int rail, const Handle& handle)
+  Attempt(const Process& process, const std::vector<int>& rails, const Handle& handle)
       : host_(handle.addresses.front().ip_string()),
-        control_(Control::dial(process, rail, handle.listener, handle.addresses)) {}
+        control_(Control::dial(process, rails, handle.listener, handle.addresses)) {}
   ~Attempt() {
     if (control_ != nullptr) control_->close();
   }
@@ -79,12 +83,12 @@ class Attempt {
 
 }  // namespace
 
-Listener::Listener(const Process& process, int rail, void* handle) : process_(process) {
-  write_handle(id_, process.self, handle);
-  const auto arrive = [&process, rail, arrived = arrived_](const Hello& hello, Socket socket) {
+Listener::Listener(const Process& process, const std::vector<int>& rails, void* handle) : process_(process) {
+  write_handle(magic_for(rails), id_, process.self, handle);
+  const auto arrive = [&process, rails, arrived = arrived_](const Hello& hello, Socket socket) {
     const auto [known, is_new] = arrived->known.try_emplace(Control::id_of(hello));
     if (!is_new) return known->second->offer(hello, std::move(socket));
-    known->second = Control::accept(process, rail, hello, std::move(socket));
+    known->second = Control::accept(process, rails, hello, std::move(socket));
     const std::lock_guard lock(arrived->mutex);
     arrived->controls.push_back(known->second);
   };
@@ -110,13 +114,13 @@ Result<std::shared_ptr<Control>> Listener::accept() {
   return std::shared_ptr<Control>();
 }
 
-Result<std::shared_ptr<Control>> connect_to(const Process& process, int rail, const void* handle) {
-  const Result<Handle> target = read_handle(handle, process.self);
+Result<std::shared_ptr<Control>> connect_to(const Process& process, const std::vector<int>& rails, const void* handle) {
+  const Result<Handle> target = read_handle(magic_for(rails), handle, process.self);
   if (!target.ok()) return target.status();
   static auto& mutex = *new std::mutex;
   static auto& attempts = *new std::unordered_map<Id128, Attempt>;  // by listener
   const std::lock_guard lock(mutex);
-  const auto [attempt, is_new] = attempts.try_emplace(target->listener, process, rail, *target);
+  const auto [attempt, is_new] = attempts.try_emplace(target->listener, process, rails, *target);
   Result<std::shared_ptr<Control>> control = attempt->second.advance();
   if (!control.ok() || *control != nullptr) attempts.erase(attempt);
   if (is_new) std::erase_if(attempts, [](const auto& each) { return each.second.abandoned(); });

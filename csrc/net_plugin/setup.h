@@ -12,8 +12,8 @@ namespace theseus::nccl_net {
 
 class Listener {
  public:
-  // Fills in the kHandleBytes of `handle`.
-  Listener(const Process& process, int rail, void* handle);
+  // Fills in the kHandleBytes of `handle`. `rails`: as for Control.
+  Listener(const Process& process, const std::vector<int>& rails, void* handle);
   ~Listener();
   Listener(const Listener&) = delete;
   Listener& operator=(const Listener&) = delete;
@@ -34,6 +34,6 @@ class Listener {
 };
 
 // Null until the ends know each other; the caller repeats it with the same handle. From any thread.
-Result<std::shared_ptr<Control>> connect_to(const Process& process, int rail, const void* handle);
+Result<std::shared_ptr<Control>> connect_to(const Process& process, const std::vector<int>& rails, const void* handle);
 
 }  // namespace theseus::nccl_net

@@ -3,14 +3,13 @@
 // NCCL asks for each version of the interface in turn, from its newest down, and converts its events to the first that
 // it finds. The symbols are indirect (GNU ifunc), so that they can be missing exactly where those of the site's
 // profiler are. That profiler then gets the version that it would get without Theseus.
-#include <dlfcn.h>
-
 #include <mutex>
 #include <string>
 
 #include "base/notice.h"
 #include "drivers/nccl/launcher_rank.h"
 #include "drivers/nccl/pat_guard.h"
+#include "drivers/nccl/plugin_library.h"
 #include "profiler/chain.h"
 #include "profiler/own_events.h"
 #include "profiler/site_profiler.h"
@@ -31,9 +30,7 @@ const void* table_of(const Plugin* own) {
 
 // Our init then never runs, so this takes over its guard.
 void leave_to_site(int version) {
-  void* const library = dlopen("libnccl.so.2", RTLD_LAZY | RTLD_NOLOAD);
-  const void* const in_nccl = dlsym(library == nullptr ? RTLD_DEFAULT : library, "ncclGetVersion");
-  nccl::guard_pat_by_environment(nccl::unguarded_version(in_nccl));
+  nccl::guard_pat_by_environment(nccl::unguarded_version(nccl::address_in_nccl()));
   if (!nccl::is_first_rank_of_launcher()) return;
   warn_user("the site's profiler plugin runs alone, because it has version " + std::to_string(version) +
             " of NCCL's interface. Neither healing nor theseus diagnose sees what NCCL runs; "

@@ -12,6 +12,7 @@
 #include "context/agreement_tree.h"
 #include "engines/set/describe_self.h"
 #include "profiler/own_rails.h"
+#include "profiler/site_profiler.h"
 #include "transport/process_nics.h"
 #include "transport/rail_map.h"
 
@@ -35,7 +36,7 @@ void offer_to_serve(const Address& root, const Peer& own) {
 Status describe_host(const std::vector<Peer>& peers, int rank) {
   static auto& mutex = *new std::mutex;
   const std::lock_guard lock(mutex);
-  if (uses_net_plugin() || !own_rails().empty()) return {};
+  if (net_plugin_counts_flows() || !own_rails().empty()) return {};
   adopt_backups(peers, rank);
   const Result<std::vector<ProcessNic>> nics = process_nics();
   if (!nics.ok()) return nics.status();

@@ -1,11 +1,10 @@
 #include "profiler/site_profiler.h"
 
 #include <dlfcn.h>
-#include <strings.h>
 
+#include <atomic>
 #include <cstdlib>
 #include <cstring>
-#include <memory>
 #include <sstream>
 #include <string>
 
@@ -13,6 +12,8 @@
 #include "base/env_file.h"
 #include "base/notice.h"
 #include "drivers/nccl/launcher_rank.h"
+#include "drivers/nccl/plugin_library.h"
+#include "ranks/known_hosts.h"
 
 namespace theseus::profiler {
 namespace {
@@ -20,22 +21,9 @@ namespace {
 // An NCCL with this version of the interface takes a list of profilers, and always adds that of its net plugin.
 constexpr int kFirstWithLists = 8;
 
-bool is_word(const std::string& name, const char* word) { return strcasecmp(name.c_str(), word) == 0; }
-
-// NCCL unloads its net plugin with the last communicator, which a further reference would prevent.
-struct CloseLibrary {
-  void operator()(void* library) const { dlclose(library); }
-};
-using OpenLibrary = std::unique_ptr<void, CloseLibrary>;
-
-// NCCL takes a plugin's name for a file, and then for the suffix of one.
-OpenLibrary open_plugin(const std::string& prefix, const std::string& name, int flags) {
-  if (is_word(name, "STATIC_PLUGIN")) return OpenLibrary(dlopen(nullptr, flags));
-  OpenLibrary library(dlopen((name.empty() ? prefix + ".so" : name).c_str(), flags));
-  const bool is_file = name.find('/') != std::string::npos || (name.starts_with("lib") && name.ends_with(".so"));
-  if (library != nullptr || name.empty() || is_file) return library;
-  return OpenLibrary(dlopen((prefix + "-" + name + ".so").c_str(), flags));
-}
+using nccl::is_word;
+using nccl::open_plugin;
+using nccl::OpenLibrary;
 
 // Not through base/env.h, which reads once: the program may have set the variable since.
 OpenLibrary loaded_net_plugin() {
@@ -47,10 +35,6 @@ OpenLibrary loaded_net_plugin() {
     if (OpenLibrary library = open_plugin("libnccl-net", name, RTLD_NOW | RTLD_NOLOAD)) last = std::move(library);
   }
   return last;
-}
-
-const void* table_in(void* library, int version) {
-  return library == nullptr ? nullptr : dlsym(library, ("ncclProfiler_v" + std::to_string(version)).c_str());
 }
 
 // Null if there is none, or if NCCL loads it too. It stays loaded, as this library does.
@@ -69,7 +53,7 @@ void* open_site_profiler(int nccls_newest) {
   if (library == nullptr || dlsym(library.get(), "theseusProfiler") != nullptr) return nullptr;
   if (nccls_newest >= kFirstWithLists && library == loaded_net_plugin()) return nullptr;
   for (int version = 1; version <= nccls_newest; ++version) {
-    if (table_in(library.get(), version) != nullptr) return library.release();
+    if (nccl::table_in(library.get(), "ncclProfiler", version) != nullptr) return library.release();
   }
   return nullptr;
 }
@@ -78,7 +62,14 @@ void* open_site_profiler(int nccls_newest) {
 
 const void* site_table(int version) {
   static void* const library = open_site_profiler(version);
-  return table_in(library, version);
+  return nccl::table_in(library, "ncclProfiler", version);
+}
+
+bool net_plugin_counts_flows() {
+  if (!uses_net_plugin()) return false;
+  const OpenLibrary library = loaded_net_plugin();
+  const void* const mark = library == nullptr ? nullptr : dlsym(library.get(), nccl::kNetPluginMark);
+  return mark != nullptr && *static_cast<const std::atomic<int>*>(mark) == 0;
 }
 
 }  // namespace theseus::profiler

@@ -7,4 +7,7 @@ namespace theseus::profiler {
 // loads it. That call must have NCCL's newest version, and come after NCCL has loaded its net plugin.
 const void* site_table(int version);
 
+// Whether our net plugin carries the data itself, and has left it neither to the site's plugin nor to NCCL.
+bool net_plugin_counts_flows();
+
 }  // namespace theseus::profiler

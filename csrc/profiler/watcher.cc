@@ -15,6 +15,7 @@
 #include "profiler/abi.h"
 #include "profiler/meeting.h"
 #include "profiler/own_rails.h"
+#include "profiler/site_profiler.h"
 #include "profiler/socket_meter.h"
 #include "profiler/step_meter.h"
 
@@ -167,7 +168,7 @@ class Watcher {
   }
 
   const std::string source_ = settings::profiler_flows();
-  const bool counts_flows_ = !uses_net_plugin();
+  const bool counts_flows_ = !net_plugin_counts_flows();
   std::map<uint32_t, Entry> entries_;  // by slot
   uint32_t last_slot_ = 0;
   bool was_full_ = false;

@@ -59,7 +59,8 @@ def test_only_the_tables_are_exported(library: str) -> None:
     """A name of NCCL's own would replace that of the real library."""
     listing = subprocess.check_output(["nm", "-D", "--defined-only", library], text=True)
     names = {line.split()[-1] for line in listing.splitlines()} - {"_end", "_edata", "__bss_start"}
-    assert names == {f"ncclNetPlugin_v{version}" for version in VERSIONS}
+    kinds = ["NetPlugin", "CollNetPlugin", "GinPlugin", "RmaPlugin", "TunerPlugin", "Profiler"]
+    assert names == {f"nccl{kind}_v{version}" for kind in kinds for version in range(1, 25)} | {"theseusNetPlugin"}
 
 
 @pytest.mark.parametrize("network", ["tcp", "verbs"])

@@ -11,7 +11,7 @@ from theseus_py.drop_in import has_driver
 from theseus_py.errors import TheseusError
 from theseus_py.launch import Place, launched
 
-__all__ = ["profiler_settings", "warn_of_old_nccl"]
+__all__ = ["profiler_settings", "real_nccl", "warn_of_old_nccl"]
 
 _OLDEST_NCCL = (2, 27)
 _FIRST_PORT, _PORTS = 61000, 4000  # csrc/profiler/meeting.cc
@@ -47,16 +47,23 @@ def _plugins(environment: Mapping[str, str], library: Path) -> dict[str, str]:
     return changes
 
 
-def warn_of_old_nccl(environment: Mapping[str, str]) -> None:
-    """An NCCL that cannot load the plugin goes on without a word."""
-    place = _place(environment)
-    if (place is not None and place.rank != 0) or not has_driver():
-        return
+def real_nccl() -> tuple[str, tuple[int, ...]] | None:
+    """Returns the path and the version of NVIDIA's library; None if there is none, or if the program brings its own."""
+    if not has_driver():
+        return None
     try:
         path, version = core().find_nccl()
     except TheseusError:
-        return  # the program may bring its own
-    if tuple(map(int, version.split("."))) < _OLDEST_NCCL:
+        return None
+    return path, tuple(map(int, version.split(".")))
+
+
+def warn_of_old_nccl(environment: Mapping[str, str]) -> None:
+    """An NCCL that cannot load the plugin goes on without a word."""
+    place = _place(environment)
+    found = real_nccl() if place is None or place.rank == 0 else None
+    if found is not None and found[1] < _OLDEST_NCCL:
+        path, version = found[0], ".".join(map(str, found[1]))
         warn(f"NCCL {version} ({path}) cannot load the profiler plugin, {_LOSS}; that needs NCCL 2.27 or newer")
 
 

@@ -17,11 +17,13 @@ import typer
 from theseus_py import AGENT_COMMAND, settings
 from theseus_py.cli.check import check_before_job
 from theseus_py.cli.console import Failure
-from theseus_py.cli.profiler import profiler_settings, warn_of_old_nccl
+from theseus_py.cli.profiler import profiler_settings, real_nccl, warn_of_old_nccl
 from theseus_py.cli.topo import near_nics_setting
 from theseus_py.drop_in import NET_PLUGIN, PROFILER, library_path
 from theseus_py.errors import TheseusError
 from theseus_py.launch import launched
+
+_FIRST_NCCL_WITH_PATHS = (2, 21)
 
 
 def register(app: typer.Typer) -> None:
@@ -120,18 +122,25 @@ def find_library(name: str = "libnccl.so.2") -> Path:
 
 def drop_in_settings(environment: Mapping[str, str], job: str | None) -> dict[str, str]:
     """Returns the variables that replace NCCL. The real NCCL behind it finds the net plugin too, if that is named."""
-    if environment.get("NCCL_NET_PLUGIN") == "theseus":
-        environment = {**environment, "LD_PRELOAD": plugin_settings(environment, job)["LD_PRELOAD"]}
-    return settings_for(environment, find_library(), job)
+    changes = plugin_settings(environment, job) if environment.get("NCCL_NET_PLUGIN") == "theseus" else {}
+    return changes | settings_for({**environment, **changes}, find_library(), job)
 
 
 def plugin_settings(environment: Mapping[str, str], job: str | None) -> dict[str, str]:
-    """Returns the variables that make the real NCCL use the net plugin, and fail rather than go on without it.
+    """Returns the variables that make the real NCCL load the net plugin, which wraps the user's.
 
-    NCCL finds a preloaded library by its name. The folder on the search path would also bring our libnccl.so.2.
+    It is preloaded only for an NCCL that takes no path, because its symbols then hide those of other plugins.
     """
-    changes = settings_for(environment, find_library(NET_PLUGIN), job)
-    return {**changes, "NCCL_NET_PLUGIN": "theseus", "NCCL_NET": "Theseus"}
+    library = find_library(NET_PLUGIN)
+    if (found := real_nccl()) is not None and found[1] < _FIRST_NCCL_WITH_PATHS:
+        changes = settings_for(environment, library, job) | {"NCCL_NET_PLUGIN": "theseus"}
+    else:
+        changes = job_settings(environment, job) | {"NCCL_NET_PLUGIN": str(library)}
+    users = environment.get("NCCL_NET_PLUGIN", "").split(",")
+    others = [each for each in users if Path(each).name not in ("", "theseus", library.name)]
+    if others and not environment.get("THESEUS_NET_PLUGIN_NEXT"):
+        changes["THESEUS_NET_PLUGIN_NEXT"] = ",".join(others)
+    return changes
 
 
 def settings_for(environment: Mapping[str, str], library: Path, job: str | None) -> dict[str, str]:

@@ -152,14 +152,14 @@ def test_run_preloads_our_library() -> None:
 @pytest.mark.usefixtures("native")
 @pytest.mark.parametrize("flag", ["--net-plugin", ""])
 def test_run_lets_nccl_find_the_net_plugin(flag: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By the name that NCCL makes of NCCL_NET_PLUGIN. Only without the flag is NCCL itself replaced."""
+    """The user's plugin is passed on. Only without the flag is NCCL itself replaced."""
     monkeypatch.setenv("NCCL_NET_PLUGIN", "another" if flag else "theseus")
     code = (
-        'import ctypes, os; ctypes.CDLL("libnccl-net-%s.so" % os.environ["NCCL_NET_PLUGIN"]).ncclNetPlugin_v8;'
-        'print(hasattr(ctypes.CDLL(None), "ncclGetVersion"))'
+        'import ctypes, os; ctypes.CDLL(os.environ["NCCL_NET_PLUGIN"]).ncclNetPlugin_v8;'
+        'print(hasattr(ctypes.CDLL(None), "ncclGetVersion"), *map(os.getenv, ["THESEUS_NET_PLUGIN_NEXT", "NCCL_NET"]))'
     )
     done = theseus(f"run {flag} -- {sys.executable} -c '{code}'")
-    assert done.stdout.strip() == str(not flag), done.stderr
+    assert done.stdout.strip() == ("False another None" if flag else "True None None"), done.stderr
 
 
 @pytest.mark.usefixtures("native")

@@ -1,0 +1,211 @@
+#include "net_plugin/site/end.h"
+
+#include <fcntl.h>
+#include <unistd.h>
+
+#include <set>
+#include <thread>
+
+#include "base/env.h"
+#include "base/hash.h"
+#include "net_plugin/rdma/memory.h"
+#include "net_plugin/unserved.h"
+
+namespace theseus::nccl_net::site {
+namespace {
+
+// In heartbeat timeouts. By default the patience outlasts the 34 s for which an RDMA NIC retries.
+constexpr double kStallTimeouts = 0.2;
+constexpr double kPatienceTimeouts = 6;
+constexpr size_t kLargestSlot = 256 << 10;
+
+// The buffers of all wrapped connections, with their devices.
+struct RegisteredBuffers {
+  std::mutex mutex;
+  std::multiset<std::pair<int, void*>> all;
+};
+
+RegisteredBuffers& registered_buffers() {
+  static auto& buffers = *new RegisteredBuffers;
+  return buffers;
+}
+
+}  // namespace
+
+WrappedEnd::WrappedEnd(std::shared_ptr<Control> control, const Access& access, std::vector<Nic> nics)
+    : End(std::move(control)),
+      access_(access),
+      nics_(std::move(nics)),
+      stall_ns_(static_cast<uint64_t>(1e9 * kStallTimeouts * settings::heartbeat_timeout())),
+      patience_ns_(static_cast<uint64_t>(1e9 * kPatienceTimeouts * settings::heartbeat_timeout())) {}
+
+Status WrappedEnd::open() {
+  control_->listen([weak = weak_from_this()](const std::optional<Frame>& frame) {
+    if (const auto self = weak.lock(); self != nullptr && frame.has_value()) self->hear(*frame);
+  });
+  return {};
+}
+
+void WrappedEnd::hear(const Frame& frame) {
+  watch_thread_waits_ = true;
+  const std::lock_guard lock(mutex_);
+  watch_thread_waits_ = false;
+  if (!failure_.ok()) return;
+  WireReader in(frame.payload);
+  if (frame.type == kFailure) {
+    failure_ = failure(Status::remote("at the other end, " + frame.payload));
+  } else if (!take(frame.type, in) || !in.ok()) {
+    fail(malformed());
+  }
+}
+
+std::unique_lock<std::mutex> WrappedEnd::enter() {
+  while (watch_thread_waits_) std::this_thread::yield();
+  return std::unique_lock(mutex_);
+}
+
+void WrappedEnd::close() {
+  std::unique_lock lock = enter();
+  failure_ = Status::usage("the connection is closed");
+  lock.unlock();  // the plugin may take long to close, and the watch thread now touches nothing
+  close_lanes();
+  loopback_.reset();
+  own_.reset();
+  unpin();
+  for (const Memory& memory : regions_) release(memory);
+  control_->close();
+}
+
+void WrappedEnd::fail(const Status& why) {
+  if (!failure_.ok()) return;
+  failure_ = failure(why);
+  control_->send(kFailure, why.message());
+}
+
+void WrappedEnd::check_own_link() {
+  if (own_ == nullptr || own_->status().ok()) return;
+  const Code code = own_->status().code();
+  const bool is_of_network = code == Code::SystemError || code == Code::RemoteError || code == Code::Timeout;
+  if (!is_of_network || nics_.size() == 1 || control_->other_has_left()) fail(own_->status());
+}
+
+NicId WrappedEnd::id_of(size_t path) const {
+  const Nic& nic = nics_[path];
+  const std::string name = control_->both()[static_cast<size_t>(control_->rank())].host + "/" + nic.name + "/" +
+                           std::to_string(nic.parts[0]);
+  return hash_bytes(name.data(), name.size());
+}
+
+Result<void*> WrappedEnd::register_memory(const Memory& memory) {
+  const auto lock = enter();
+  Memory kept = memory;
+  // NCCL closes its descriptor, and later links need one.
+  if (memory.dmabuf >= 0) kept.dmabuf = fcntl(memory.dmabuf, F_DUPFD_CLOEXEC, 0);
+  if (memory.dmabuf >= 0 && kept.dmabuf < 0) return Status::from_errno("cannot keep a dma-buf (see ulimit -n)", errno);
+  Memory& region = regions_.emplace_back(kept);
+  {
+    const std::lock_guard shared(registered_buffers().mutex);
+    registered_buffers().all.emplace(nics_[0].device, memory.data);
+  }
+  Status added = own_ != nullptr && own_->ready() ? own_->add(&region) : Status();
+  if (added.ok()) return &region;
+  release(region);
+  regions_.pop_back();
+  return added;
+}
+
+void WrappedEnd::deregister_memory(void* region) {
+  if (region == nullptr) return;
+  const auto lock = enter();
+  if (uses(region)) fail(Status::usage("the buffer of an open request was deregistered"));
+  release(*static_cast<Memory*>(region));
+  regions_.remove_if([region](const Memory& each) { return &each == region; });
+}
+
+void WrappedEnd::forget(const Memory& memory) {
+  if (own_ != nullptr) own_->forget(&memory);
+  if (loopback_ == nullptr) return;
+  loopback_->in().forget(&memory);
+  loopback_->out().forget(&memory);
+}
+
+void WrappedEnd::release(const Memory& memory) {
+  forget(memory);
+  if (memory.dmabuf >= 0) ::close(memory.dmabuf);
+  auto& [mutex, all] = registered_buffers();
+  const std::lock_guard lock(mutex);
+  all.erase(all.find({nics_[0].device, memory.data}));
+}
+
+// A plugin may give the connections that share a buffer one key, and its transport may have no connections to close.
+bool WrappedEnd::shares_keys() const {
+  const std::lock_guard lock(registered_buffers().mutex);
+  return nics_[0].uses_rdma && std::ranges::any_of(regions_, [this](const Memory& memory) {
+           return registered_buffers().all.count({nics_[0].device, memory.data}) > 1;
+         });
+}
+
+bool WrappedEnd::needs_loopback(const void* region) const {
+  if (region == nullptr) return false;
+  return static_cast<const Memory*>(region)->on_gpu ||
+         (control_->rank() == kReceiver && nics_[0].uses_rdma && may_use_ll128_over_c2c());
+}
+
+bool WrappedEnd::reaches_memory() const {
+  return loopback_works_ ||
+         std::ranges::none_of(regions_, [this](const Memory& each) { return needs_loopback(&each); });
+}
+
+Loopback& WrappedEnd::loopback() {
+  if (loopback_ == nullptr) loopback_ = std::make_unique<Loopback>(access_, nics_[0]);
+  return *loopback_;
+}
+
+void WrappedEnd::advance_loopback() {
+  if (loopback_ == nullptr && (reaches_memory() || now_ns() < loopback_retry_ns_)) return;
+  loopback().advance();
+  Status status = loopback_->status();
+  if (loopback_->ready() && !std::exchange(loopback_works_, true)) {
+    Link& link = control_->rank() == kSender ? loopback_->out() : loopback_->in();
+    for (const Memory& memory : regions_) {
+      if (status.ok() && needs_loopback(&memory)) status = link.add(&memory);
+    }
+  }
+  if (status.ok()) return;
+  const std::string line =
+      "no detour reaches the GPU, because " + nics_[0].name + " cannot send to itself: " + status.message();
+  if (loopback_->busy() || (loopback_works_ && !loopback_->status().ok())) return fail({status.code(), line});
+  warn_process_once(line);
+  loopback_.reset();
+  loopback_works_ = false;
+  loopback_retry_ns_ = now_ns() + patience_ns_;
+}
+
+bool WrappedEnd::pin(size_t paths) {
+  if (pinned_ != nullptr) return true;
+  Result<std::unique_ptr<PinnedBuffer>> made = PinnedBuffer::make();
+  if (!made.ok()) {
+    warn_process_once("a connection gets no detour: " + made.status().message());
+    return false;
+  }
+  pinned_ = std::move(*made);
+  // A power of two keeps the lanes on different pages, so that a plugin's cache gives them different keys.
+  slot_bytes_ = std::min(std::bit_floor(pinned_->size() / paths / kLaneSlots), kLargestSlot);
+  for (size_t lane = 0; lane < paths; ++lane) {
+    lane_memory_[lane] = {pinned_->data() + lane * kLaneSlots * slot_bytes_, kLaneSlots * slot_bytes_};
+  }
+  return true;
+}
+
+void WrappedEnd::unpin() {
+  for (const Memory& memory : lane_memory_) forget(memory);
+  pinned_.reset();
+  slot_bytes_ = 0;
+}
+
+Buffer WrappedEnd::slot(size_t lane, uint64_t turn, size_t offset, size_t bytes) {
+  Memory& memory = lane_memory_[lane];
+  return {static_cast<uint8_t*>(memory.data) + turn % kLaneSlots * slot_bytes_ + offset, bytes, 0, &memory};
+}
+
+}  // namespace theseus::nccl_net::site

@@ -1,0 +1,76 @@
+// What the ends of a wrapped connection tell each other.
+//
+// NCCL's buffers go to the *own link*, a connection of the site's plugin on the devices that NCCL has chosen. Messages
+// are numbered for each tag. Of a *divided* message, the own link carries only the start. The rest travels in *pieces*
+// between pinned buffers, over *lanes*: further connections of that plugin, one for each path. A divided message is
+// sent only when its receive is posted, so a piece never waits in a lane. Its send is done only when it has arrived, so
+// any part can be resent.
+//
+// The site's plugin is called only inside NCCL's calls. The watch thread only notes and answers frames.
+#pragma once
+
+#include <map>
+#include <string>
+
+#include "net_plugin/control.h"
+#include "net_plugin/detours.h"
+
+namespace theseus::nccl_net::site {
+
+enum Kind : uint32_t {
+  // From the sender.
+  kOpenLink = 16,  // link, attempt, number of paths: close that link, and listen for a new one
+  kDivide,         // whether, then pairs of a tag and the number of the first message that this concerns
+  kAsk,            // for a report
+  // From the receiver.
+  kNics,     // their ids, by path
+  kListens,  // link, attempt, bytes of a slot, the plugin's handle
+  kReport,
+  // From either.
+  kFailure,  // its text
+};
+
+// Lanes have the numbers of their paths.
+inline constexpr uint32_t kOwnLink = kMaxPaths;
+inline constexpr size_t kLaneSlots = 4;
+
+// At the start of a slot. The data follows at kLineBytes.
+struct Label {
+  // The receiver does not post a slot again after Last, so that a lane can close without open requests.
+  enum class Use : uint32_t { Data, Padding, Last };
+
+  Use use = Use::Data;
+  int32_t tag = 0;
+  uint64_t message = 0;
+  uint32_t message_bytes = 0;
+  uint32_t offset = 0;
+};
+
+// The receiver's state.
+struct Report {
+  // Each is the number of the first message that is not so.
+  struct Counts {
+    uint64_t posted = 0;
+    uint64_t arrived = 0;
+    uint64_t due = 0;      // no receive before its own is open on the own link
+    uint64_t off_own = 0;  // it was posted before the own link opened
+  };
+
+  std::string encode() const;
+  static Report decode(WireReader& in);
+  Counts of(int tag) const {
+    const auto found = tags.find(tag);
+    return found == tags.end() ? Counts() : found->second;
+  }
+
+  uint32_t attempt = 0;   // of the own link; all earlier ones are closed
+  uint32_t switches = 0;  // kDivide frames so far
+  uint64_t calls = 0;     // by NCCL
+  bool own_open = true;
+  bool own_failed = false;
+  bool reaches_memory = false;  // it can place pieces
+  bool shares_keys = false;     // closing the own link may leave its buffers writable
+  std::map<int, Counts> tags;
+};
+
+}  // namespace theseus::nccl_net::site

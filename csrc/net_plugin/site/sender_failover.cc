@@ -1,0 +1,135 @@
+// The part of Sender that finds the own link dead, closes it where that is safe, and opens the next.
+//
+// A send also waits when its receiver is late. So a sender that waits asks for reports, and counts only those that show
+// the receiver waiting for the same message.
+#include "net_plugin/site/sender.h"
+
+namespace theseus::nccl_net::site {
+namespace {
+
+constexpr int kReportsOfStall = 4;
+constexpr const char* kLostMessage =
+    "the plugin has completed a send that is not known to have arrived, and NCCL may have reused its buffer";
+
+}  // namespace
+
+void Sender::take_report(Report report) {
+  const bool is_called = report.calls != report_.calls;
+  report_ = std::move(report);
+  if (std::exchange(has_asked_, false)) {
+    // If only the acknowledgement is lost, the receiver has nothing to be called for.
+    const bool is_unacknowledged = any_send([this](const Send& send) {
+      return send.request != nullptr && send.number < report_.of(send.buffer.tag).arrived;
+    });
+    own_stalls_ = is_unacknowledged || (is_called && own_is_awaited()) ? own_stalls_ + 1 : 0;
+    stalls_ = own_stalls_ > 0 || (is_called && pieces_are_awaited()) ? stalls_ + 1 : 0;
+  }
+  // NCCL may never call this end again.
+  if (report_.own_failed && has_lost_message()) give_up(kLostMessage);
+}
+
+bool Sender::own_is_awaited() const {
+  const auto is_refused = [this](const auto& each) {
+    return each.second.refused && each.second.posted < report_.of(each.first).due;
+  };
+  return std::ranges::any_of(streams_, is_refused) || any_send([this](const Send& send) {
+           return send.request != nullptr && send.number < report_.of(send.buffer.tag).due;
+         });
+}
+
+// A grouped receive may also wait for a message that NCCL has not sent yet.
+bool Sender::pieces_are_awaited() const {
+  const auto is_unsent = [this](const auto& each) {
+    const auto stream = streams_.find(each.first);
+    return (stream == streams_.end() ? 0 : stream->second.posted) < each.second.due;
+  };
+  const bool may_wait_for_group =
+      report_.own_open && report_.tags.size() > 1 && std::ranges::any_of(report_.tags, is_unsent);
+  return !may_wait_for_group && any_send([this](const Send& send) {
+    const Report::Counts counts = report_.of(send.buffer.tag);
+    return !send.parts.empty() && send.number >= counts.arrived && send.number < counts.due;
+  });
+}
+
+bool Sender::has_lost_message() const {
+  return std::ranges::any_of(
+      streams_, [this](const auto& each) { return each.second.released > report_.of(each.first).arrived; });
+}
+
+// To closing the own link; empty if there is none.
+std::string Sender::obstacle() const {
+  if (paths_ == 1) return "one of the ends has no other device";
+  if (has_lost_message()) return kLostMessage;
+  if (report_.shares_keys) {
+    return "other connections have registered the receiver's buffer, so closing this one may not stop a late write "
+           "(NCCL_NET_SHARED_BUFFERS=0 gives each its own)";
+  }
+  const auto has_arrived = [this](const auto& each) {
+    return !each.second.refused && each.second.posted <= report_.of(each.first).arrived;
+  };
+  const bool is_broken = own_ != nullptr && !own_->status().ok();
+  if (!reaches_memory() || !report_.reaches_memory) {
+    if (is_broken && std::ranges::all_of(streams_, has_arrived)) return "";
+    return "the buffers are on a GPU, which only that device may access, and it cannot send to itself";
+  }
+  return can_detour() || std::ranges::all_of(streams_, has_arrived) ? "" : "no other device reaches the receiver";
+}
+
+void Sender::give_up(const std::string& why) {
+  const bool has_error = own_ != nullptr && !own_->status().ok();
+  fail(Status::remote((has_error ? own_->status().message() : "nothing arrives over " + nics_[0].name) +
+                      ", and that cannot be healed safely: " + why +
+                      "; mend the NIC or exclude it, and restart the job"));
+}
+
+void Sender::watch_own_link() {
+  const bool is_broken = !reopens_ && !own_works();
+  if (paths_ == 1) return is_broken ? give_up(obstacle()) : void();
+  const uint64_t pause_ns = stall_ns_ / kReportsOfStall;
+  if (ask_at_ns_ == 0) ask_at_ns_ = now_ns_ + pause_ns;
+  if (!has_asked_ && (now_ns_ >= ask_at_ns_ || (is_broken && !suspects_own_))) {
+    control_->send(kAsk, {});
+    has_asked_ = true;
+    ask_at_ns_ = now_ns_ + pause_ns;
+  }
+  if (static_cast<uint64_t>(stalls_) * pause_ns > patience_ns_) {
+    const std::string why = obstacle();
+    return give_up(why.empty() ? "the detours deliver nothing either" : why);
+  }
+  if (reopens_) return reopen_own_link();
+  suspects_own_ = is_broken || own_stalls_ >= kReportsOfStall;
+  if (!suspects_own_ || has_asked_) return;
+  check_own_link();
+  if (failure_.ok() && obstacle().empty()) abandon_own_link();
+}
+
+void Sender::reopen_own_link() {
+  Dialling& dialling = dialling_[kOwnLink];
+  if (!dialling.handle.empty()) {
+    own_ = std::make_unique<Link>(access_, nics_[0], std::exchange(dialling.handle, {}), /*greets=*/true);
+  }
+  if (own_ != nullptr && own_->establish() && report_.attempt == dialling.attempt && own_works()) {
+    reopens_ = false;
+    dialling.failures = 0;
+  } else if (now_ns_ >= dialling.again_at_ns) {
+    abandon_own_link();
+  }
+}
+
+// Nothing is resent until the receiver reports that it has closed its end too.
+void Sender::abandon_own_link() {
+  own_.reset();
+  for (auto& [tag, stream] : streams_) {
+    for (Send& send : stream.open) {
+      if (std::exchange(send.request, nullptr) != nullptr) detours_->lost(0, send.own_bytes);
+      if (send.own_bytes > 0 || send.parts.empty()) send.parts.push_back({0, std::exchange(send.own_bytes, 0)});
+    }
+  }
+  reopens_ = true;
+  suspects_own_ = false;
+  own_stalls_ = 0;
+  set_division(true);
+  dial(kOwnLink);
+}
+
+}  // namespace theseus::nccl_net::site

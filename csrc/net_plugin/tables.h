@@ -1,0 +1,21 @@
+// The functions that NCCL calls: the choice of a transport in init, and the checks of their arguments.
+#pragma once
+
+#include <atomic>
+#include <string>
+
+namespace theseus::nccl_net {
+
+inline constexpr const char* kPluginName = "Theseus";
+
+// See nccl::kNetPluginMark.
+extern "C" std::atomic<int> theseusNetPlugin;  // NOLINT(readability-identifier-naming)
+
+// Whenever NCCL loads the plugin. Null for a version that we lack. `of_site`: the table to wrap, or null.
+const void* net_table(int version, const char* name, const void* of_site);
+// Against the known faults of the NCCL that has this address.
+void guard_nccl(const void* in_nccl);
+// Tells the user and the profiler that NCCL calls the site's plugin directly.
+void leave_to_site(const std::string& name, const std::string& why);
+
+}  // namespace theseus::nccl_net

@@ -1,0 +1,20 @@
+// The features of NCCL's own transports that ours lack.
+#pragma once
+
+#include <string>
+
+#include "net_plugin/process.h"
+
+namespace theseus::nccl_net {
+
+// One that this job would use, in words, with the setting that turns it off; empty if there is none.
+std::string unserved_feature(const Process& process);
+// The same for one that is no reason to leave the job to NCCL. `version`: of the interface.
+std::string minor_unserved_feature(const Process& process, int version);
+
+// One line for the whole job, from its first rank; or from each process, for what may differ between hosts. Neither
+// repeats a line.
+void warn_job_once(const std::string& line);
+void warn_process_once(const std::string& line);
+
+}  // namespace theseus::nccl_net
