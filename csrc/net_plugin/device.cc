@@ -14,7 +14,7 @@
 namespace theseus::nccl_net {
 namespace {
 
-constexpr int kFirstVersionWithPciOrder = 12;
+constexpr int kFirstReleaseWithPciOrder = 22907;
 constexpr int kFusedPlaneBit = 14;
 
 // A path ends in "bus:device.function". A card's ports differ in the function, and its virtual functions in the device.
@@ -80,14 +80,14 @@ void sort_as_nccl(std::vector<size_t>& rails, const std::vector<Attachment>& nic
 
 }  // namespace
 
-Devices::Devices(const Peer& self, int version) {
+Devices::Devices(const Peer& self, int release) {
   const std::vector<Attachment>& nics = self.rdma.usable ? self.rdma.ports : self.attachments;
   std::vector<size_t> rails;
   for (size_t rail = 0; rail < self.own_rails(); ++rail) {
     if (nics[rail].is_expected()) rails.push_back(rail);
   }
   if (self.rdma.usable && settings::nics().empty()) {
-    sort_as_nccl(rails, nics, version >= kFirstVersionWithPciOrder && settings::ib_pci_order());
+    sort_as_nccl(rails, nics, release >= kFirstReleaseWithPciOrder && settings::ib_pci_order());
   }
   for (const size_t rail : rails) {
     const Attachment& nic = nics[rail];

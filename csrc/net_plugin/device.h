@@ -32,8 +32,8 @@ struct Device {
 // Thread-safe.
 class Devices {
  public:
-  // `version`: of the interface, which tells the age of NCCL.
-  Devices(const Peer& self, int version);
+  // `release`: NCCL's, such as 23007.
+  Devices(const Peer& self, int release);
 
   int count() const;
   Result<const Device*> at(int device) const;

@@ -1,6 +1,7 @@
 #include "net_plugin/tables.h"
 
 #include <atomic>
+#include <climits>
 
 #include "base/log.h"
 #include "drivers/nccl/one_rank_guard.h"
@@ -264,7 +265,6 @@ template <class Table>
 struct Offer {
   static inline Table table;
   static inline const Table* of_site = nullptr;
-  static inline int version = 0;
 };
 
 void log_choice(const std::string& what) {
@@ -273,8 +273,19 @@ void log_choice(const std::string& what) {
   }
 }
 
+// Of the NCCL that has called init. One that does not tell counts as new.
+int release_of_nccl() {
+  int release = INT_MAX;
+  Dl_info place{};
+  if (dladdr(reinterpret_cast<const void*>(nccl_logger.load()), &place) == 0) return release;
+  const nccl::OpenLibrary library(dlopen(place.dli_fname, RTLD_LAZY | RTLD_NOLOAD));
+  void* const get = library == nullptr ? nullptr : dlsym(library.get(), "ncclGetVersion");
+  if (get != nullptr) reinterpret_cast<int (*)(int*)>(get)(&release);
+  return release;
+}
+
 // A failure makes NCCL go on to its own transports.
-Status start_own_transport(int version) {
+Status start_own_transport() {
   const Result<Process>& process = Process::get();
   if (!process.ok()) {
     warn_process_once("the net plugin cannot start, so it heals nothing: " + process.status().message());
@@ -290,7 +301,9 @@ Status start_own_transport(int version) {
     warn_job_once(line);
     return Status::usage(line);
   }
-  for (const std::string& lost : {feature, minor_unserved_feature(*process, version)}) {
+  const int release = release_of_nccl();
+  static auto& devices = *new Devices(process->self, release);
+  for (const std::string& lost : {feature, minor_unserved_feature(*process, devices, release)}) {
     if (!lost.empty()) warn_job_once("the net plugin runs without " + lost);
   }
   if (!nccl_can_serve && !nccl::is_word(network, kPluginName)) {
@@ -300,7 +313,6 @@ Status start_own_transport(int version) {
   // Where GPUs hang on the processor by C2C, NCCL would use LL128 for host memory too. That needs lines of 128 bytes to
   // appear at once, as a NIC's writes do, and a processor's copy need not.
   if (!process->uses_rdma()) setenv("NCCL_LL128_C2C", "0", /*replace=*/0);
-  static auto& devices = *new Devices(process->self, version);
   own_devices = &devices;
   std::string names;
   for (int device = 0; device < devices.count(); ++device)
@@ -360,7 +372,7 @@ Code start(Logger logger, void** context, const CommunicatorConfig* config, Argu
       warn_job_once("the site's net plugin " + std::string(own.name) + " finds no network, so it is not used");
       if (nccl::setting_of_nccl("NCCL_NET").empty()) own.name = kPluginName;
     }
-    const Status started = start_own_transport(Offer<Table>::version);
+    const Status started = start_own_transport();
     theseusNetPlugin = started.ok() ? 0 : 1;
     if (!started.ok()) return warn(started);
     if constexpr (requires { own.data_path; }) {
@@ -389,8 +401,8 @@ Table context_table(const char* name) {
 }
 
 template <class Table>
-const void* offer_table(int version, const void* of_site, const Table& table) {
-  if (std::exchange(Offer<Table>::version, version) == 0) {
+const void* offer_table(const void* of_site, const Table& table) {
+  if (Offer<Table>::table.init == nullptr) {
     Offer<Table>::table = table;
     Offer<Table>::of_site = static_cast<const Table*>(of_site);
   }
@@ -403,14 +415,13 @@ const void* net_table(int version, const char* name, const void* of_site) {
   if (Devices* const devices = own_devices; devices != nullptr && version >= 11) devices->forget_fused();
   switch (version) {
     case 8:
-      return offer_table(version, of_site,
-                         Plugin8{name, init_8, count_devices, get_properties, listen_8, connect_8, kSetUp, send_8,
-                                 receive_8, kFinish});
+      return offer_table(of_site, Plugin8{name, init_8, count_devices, get_properties, listen_8, connect_8, kSetUp,
+                                          send_8, receive_8, kFinish});
     case 10:
-      return offer_table(version, of_site,
+      return offer_table(of_site,
                          Plugin10{name, init_10, count_devices, get_properties, listen_8, connect_10, kDataPath});
-    case 11: return offer_table(version, of_site, context_table<Properties11>(name));
-    case 12: return offer_table(version, of_site, context_table<Properties12>(name));
+    case 11: return offer_table(of_site, context_table<Properties11>(name));
+    case 12: return offer_table(of_site, context_table<Properties12>(name));
     default: return nullptr;
   }
 }

@@ -88,6 +88,20 @@ std::string unserved_by_ports(const Process& process) {
   return "";
 }
 
+std::string unserved_in_release(const Devices& devices, int release) {
+  // Later releases start their own, whatever the net plugin is.
+  if (release >= 22807 && release < 22907 && number_of_nccl("NCCL_GIN_ENABLE", 1) != 0) {
+    return "GPU-initiated networking: a job that uses it needs NCCL 2.29.7 or newer, and NCCL_GIN_ENABLE=0 drops this "
+           "line";
+  }
+  // Version 8 of the interface cannot fuse.
+  for (int device = 0; release < 22600 && settings::ib_merge_nics() && device < devices.count(); ++device) {
+    if ((*devices.at(device))->port > 1)
+      return "fused ports, which need NCCL 2.26 or newer, so NCCL's rings may differ";
+  }
+  return "";
+}
+
 }  // namespace
 
 std::string unserved_feature(const Process& process) {
@@ -102,14 +116,8 @@ std::string unserved_feature(const Process& process) {
   return found.empty() ? unserved_by_ports(process) : found;
 }
 
-std::string minor_unserved_feature(const Process& process, int version) {
-  if (process.uses_rdma()) {
-    // Later releases start their own, whatever the net plugin is.
-    const bool may_lose_gin = version == 11 && number_of_nccl("NCCL_GIN_ENABLE", 1) != 0;
-    return may_lose_gin ? "GPU-initiated networking, which NCCL before 2.30 may take only from the net plugin "
-                          "(NCCL_GIN_ENABLE is not 0)"
-                        : "";
-  }
+std::string minor_unserved_feature(const Process& process, const Devices& devices, int release) {
+  if (process.uses_rdma()) return unserved_in_release(devices, release);
   if (process.self.rdma.expected) return first_asked_for(kUnservedOverTcp);
   if (!nccl::setting_of_nccl("NCCL_SOCKET_NTHREADS").empty()) return "";
   for (const Attachment& nic : process.self.attachments) {

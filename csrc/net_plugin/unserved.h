@@ -3,14 +3,15 @@
 
 #include <string>
 
+#include "net_plugin/device.h"
 #include "net_plugin/process.h"
 
 namespace theseus::nccl_net {
 
 // One that this job would use, in words, with the setting that turns it off; empty if there is none.
 std::string unserved_feature(const Process& process);
-// The same for one that is no reason to leave the job to NCCL. `version`: of the interface.
-std::string minor_unserved_feature(const Process& process, int version);
+// The same for one that is no reason to leave the job to NCCL. `release`: NCCL's.
+std::string minor_unserved_feature(const Process& process, const Devices& devices, int release);
 
 // One line for the whole job, from its first rank; or from each process, for what may differ between hosts. Neither
 // repeats a line.

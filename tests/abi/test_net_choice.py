@@ -145,6 +145,20 @@ def test_data_direct_is_left_to_nccl(library: str, tmp_path: Path) -> None:
     assert ask(library, emulated_verbs() | {"NCCL_IB_DATA_DIRECT": "0"}, *lines) == ("Theseus", [])
 
 
+@pytest.mark.parametrize(
+    ("release", "first", "words"),
+    [(22501, b"rxe0_0", "fused ports"), (22903, b"rxe0_0", "GPU-initiated"), (22907, b"rxe0_2", None)],
+)
+def test_the_release_of_nccl_counts(
+    library: str, cards: dict, tmp_path: Path, release: int, first: bytes, words: str | None
+) -> None:
+    source = f"void say() {{}} int ncclGetVersion(int* out) {{ *out = {release}; return 0; }}"
+    subprocess.run(["cc", "-shared", "-xc", "-", "-o", tmp_path / "nccl.so"], input=source, text=True, check=True)
+    logger = f"sys.modules[Plugin.__module__]._LOGGER = lambda _: c.CDLL('{tmp_path}/nccl.so').say"
+    name, warnings = ask(library, cards, logger, "print(load().properties().name)")
+    assert (name, [str(words) in line for line in warnings if "runs without" in line]) == (first, [True] * bool(words))
+
+
 def test_the_sites_plugin_is_found_as_nccl_finds_it(library: str, site: dict, tmp_path: Path) -> None:
     path = Path(site["THESEUS_NET_PLUGIN_NEXT"])
     unnamed = TCP | {"SITE_NICS": "lo", "LD_LIBRARY_PATH": str(path.parent)}

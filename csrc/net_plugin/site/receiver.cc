@@ -206,7 +206,11 @@ void Receiver::advance() {
     has_news_ = state_.own_open = true;
     for (auto& [tag, counts] : state_.tags) counts.off_own = counts.posted;
   }
-  if (!own_->status().ok() && !state_.own_failed) has_news_ = state_.own_failed = true;
+  if (!own_->status().ok() && !state_.own_failed) {
+    has_news_ = state_.own_failed = true;
+    give_up_at_ns_ = now_ns() + 2 * patience_ns_;  // after a sender that lives, whose error says more
+  }
+  if (state_.own_failed && state_.own_open && now_ns() > give_up_at_ns_) fail(own_->status());
   if (slot_bytes_ > 0) {
     advance_loopback();
     has_news_ |= state_.reaches_memory != reaches_memory();

@@ -70,6 +70,7 @@ class Receiver final : public WrappedEnd {
   std::list<Operation> open_;
   std::list<Operation> unused_;  // so that a healthy connection allocates nothing
   Report state_;
+  uint64_t give_up_at_ns_ = 0;  // once the own link has failed
   bool has_news_ = false;
   bool divides_ = false;
   std::map<int, uint64_t> divided_from_;    // by tag

@@ -97,6 +97,7 @@ class Sender final : public WrappedEnd {
   // sender_failover.cc
   void take_report(Report report);
   bool own_is_awaited() const;
+  bool may_wait_for_group() const;
   bool pieces_are_awaited() const;
   bool has_lost_message() const;
   std::string obstacle() const;

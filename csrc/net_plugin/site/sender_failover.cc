@@ -15,6 +15,8 @@ constexpr const char* kLostMessage =
 
 void Sender::take_report(Report report) {
   const bool is_called = report.calls != report_.calls;
+  const auto has_moved = [this](const auto& each) { return each.second.arrived > report_.of(each.first).arrived; };
+  if (std::ranges::any_of(report.tags, has_moved)) stalls_ = 0;
   report_ = std::move(report);
   if (std::exchange(has_asked_, false)) {
     // If only the acknowledgement is lost, the receiver has nothing to be called for.
@@ -32,20 +34,23 @@ bool Sender::own_is_awaited() const {
   const auto is_refused = [this](const auto& each) {
     return each.second.refused && each.second.posted < report_.of(each.first).due;
   };
+  if (has_lost_message() && !may_wait_for_group()) return true;
   return std::ranges::any_of(streams_, is_refused) || any_send([this](const Send& send) {
            return send.request != nullptr && send.number < report_.of(send.buffer.tag).due;
          });
 }
 
 // A grouped receive may also wait for a message that NCCL has not sent yet.
-bool Sender::pieces_are_awaited() const {
+bool Sender::may_wait_for_group() const {
   const auto is_unsent = [this](const auto& each) {
     const auto stream = streams_.find(each.first);
     return (stream == streams_.end() ? 0 : stream->second.posted) < each.second.due;
   };
-  const bool may_wait_for_group =
-      report_.own_open && report_.tags.size() > 1 && std::ranges::any_of(report_.tags, is_unsent);
-  return !may_wait_for_group && any_send([this](const Send& send) {
+  return report_.own_open && std::ranges::any_of(report_.tags, is_unsent);
+}
+
+bool Sender::pieces_are_awaited() const {
+  return !may_wait_for_group() && any_send([this](const Send& send) {
     const Report::Counts counts = report_.of(send.buffer.tag);
     return !send.parts.empty() && send.number >= counts.arrived && send.number < counts.due;
   });
@@ -64,15 +69,14 @@ std::string Sender::obstacle() const {
     return "other connections have registered the receiver's buffer, so closing this one may not stop a late write "
            "(NCCL_NET_SHARED_BUFFERS=0 gives each its own)";
   }
-  const auto has_arrived = [this](const auto& each) {
-    return !each.second.refused && each.second.posted <= report_.of(each.first).arrived;
+  // With nothing to resend, NCCL may not call the receiver, which then opens no lane.
+  const auto is_settled = [this](const auto& each) {
+    const Report::Counts counts = report_.of(each.first);
+    return counts.arrived >= std::min(counts.posted, each.second.posted + (each.second.refused ? 1 : 0));
   };
-  const bool is_broken = own_ != nullptr && !own_->status().ok();
-  if (!reaches_memory() || !report_.reaches_memory) {
-    if (is_broken && std::ranges::all_of(streams_, has_arrived)) return "";
-    return "the buffers are on a GPU, which only that device may access, and it cannot send to itself";
-  }
-  return can_detour() || std::ranges::all_of(streams_, has_arrived) ? "" : "no other device reaches the receiver";
+  if (can_detour() || std::ranges::all_of(streams_, is_settled)) return "";
+  if (reaches_memory() && report_.reaches_memory) return "no other device reaches the receiver";
+  return "the buffers are on a GPU, which only that device may access, and it cannot send to itself";
 }
 
 void Sender::give_up(const std::string& why) {
@@ -96,6 +100,7 @@ void Sender::watch_own_link() {
     const std::string why = obstacle();
     return give_up(why.empty() ? "the detours deliver nothing either" : why);
   }
+  if (has_asked_ && !own_works() && now_ns_ > ask_at_ns_ + patience_ns_) return give_up("the receiver does not answer");
   if (reopens_) return reopen_own_link();
   suspects_own_ = is_broken || own_stalls_ >= kReportsOfStall;
   if (!suspects_own_ || has_asked_) return;
