@@ -72,6 +72,8 @@ void log_detour(const std::string& path, const Detours& detours) {
   if (detours.active()) {
     THESEUS_INFO(kLogNet, "%s is slow or has failed, so it keeps %.0f %% of its messages' bytes", path.c_str(),
                  100 * detours.share(0));
+  } else if (detours.withdrawn()) {
+    THESEUS_INFO(kLogNet, "%s is still slow, but its detour has measured slower and is withdrawn", path.c_str());
   } else {
     THESEUS_INFO(kLogNet, "%s carries its connection alone again", path.c_str());
   }

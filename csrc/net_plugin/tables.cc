@@ -275,13 +275,8 @@ void log_choice(const std::string& what) {
 
 // Of the NCCL that has called init. One that does not tell counts as new.
 int release_of_nccl() {
-  int release = INT_MAX;
-  Dl_info place{};
-  if (dladdr(reinterpret_cast<const void*>(nccl_logger.load()), &place) == 0) return release;
-  const nccl::OpenLibrary library(dlopen(place.dli_fname, RTLD_LAZY | RTLD_NOLOAD));
-  void* const get = library == nullptr ? nullptr : dlsym(library.get(), "ncclGetVersion");
-  if (get != nullptr) reinterpret_cast<int (*)(int*)>(get)(&release);
-  return release;
+  const int release = nccl::version_at(reinterpret_cast<const void*>(nccl_logger.load()));
+  return release == 0 ? INT_MAX : release;
 }
 
 // A failure makes NCCL go on to its own transports.

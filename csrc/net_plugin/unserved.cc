@@ -33,7 +33,6 @@ constexpr UnservedSetting kUnservedOverRdma[] = {
 constexpr UnservedSetting kUnservedWithoutFailover[] = {
     {"NCCL_IB_RESILIENCY_PORT_FAILOVER", 1, "port failover under THESEUS_FAILOVER=0"},
 };
-constexpr UnservedSetting kUnservedLibrary[] = {{"NCCL_IBVERBS_LIB", kAnyText, "a choice of the verbs library"}};
 constexpr UnservedSetting kUnservedOverTcp[] = {
     {"NCCL_SOCKET_NTHREADS", 2, "several threads for a connection"},
     {"NCCL_NSOCKS_PERTHREAD", 2, "several sockets for a connection"},
@@ -112,7 +111,6 @@ std::string unserved_feature(const Process& process) {
   }
   std::string found = rdma ? first_asked_for(kUnservedOverRdma) : first_asked_for(kUnservedOverTcp);
   if (found.empty() && rdma && !settings::failover()) found = first_asked_for(kUnservedWithoutFailover);
-  if (found.empty() && !settings::ib_disable()) found = first_asked_for(kUnservedLibrary);
   return found.empty() ? unserved_by_ports(process) : found;
 }
 

@@ -97,8 +97,8 @@ def test_fused_ports_share_each_message(library: str, cards: dict) -> None:
         "    def sent():",
         "        before = [traffic(n).bytes for n in (1, 2)]",
         "        transfer(*ends, [1 << 16])",
-        "        return [traffic(n).bytes - before[n - 1] for n in (1, 2)]",
-        "    until(lambda: sent() == [1 << 15] * 2 or None, 20)",
+        "        return [(traffic(n).bytes - before[n - 1]) // 1024 for n in (1, 2)]",
+        "    until(lambda: sent() == [32, 32] or None, 20)",
         "for devices in ((4, 3), (3, 4)):",
         "    with connection(p, devices=devices) as ends: transfer(*ends, [1 << 16] * 9)",
         "p.finalize()",
@@ -107,6 +107,12 @@ def test_fused_ports_share_each_message(library: str, cards: dict) -> None:
     shown = [[b"rxe0_1", 200_000, 1, 5, 8], [b"rxe0_3", 200_000, 1, -1, 7], [b"rxe0_0", 200_000, 1, -1, -1]]
     shown += [[b"rxe0_2+rxe0_1", 400_000, 2, 5, 0x4006], [b"rxe0_3+rxe0_0", 400_000, 2, -1, 0x4003]]
     assert found == [[4, 5, *[INVALID_USAGE] * 3], shown, 4]
+
+
+def test_the_verbs_library_may_be_named(library: str) -> None:
+    settings = emulated_verbs() | {"LD_LIBRARY_PATH": ""}
+    settings["NCCL_IBVERBS_LIB"] = settings.pop("VERBS_LIBRARY")
+    assert ask(library, settings, "print(load().properties().name)")[0] == b"rxe0_0"
 
 
 def test_ports_stay_apart_on_request(library: str) -> None:

@@ -20,6 +20,7 @@ def networks_used(release, folder, more):
 @pytest.mark.sample(1)
 def test_nccl_takes_its_own_transport_when_ours_declines(release, tmp_path):
     assert networks_used(release, tmp_path, {"NCCL_SOCKET_NTHREADS": "2"}) == {"Socket"}
+    assert "NCCL's own transport runs" in log_in(tmp_path)
 
 
 @pytest.mark.sample(1)
@@ -38,9 +39,9 @@ def test_a_job_on_the_sites_plugin_outlives_a_slow_and_a_dead_nic(newest, tmp_pa
         def sums():
             return sum(rank == 0 and "summed" in line for rank, line in cluster.lines)
 
-        wanted, before = sums() + 2, cluster.bed.traffic()[0]
+        wanted, before = sums() + 2, cluster.bed.bytes()[0]
         cluster.until(lambda: sums() >= wanted)
-        sent = [now.sent - then.sent for now, then in zip(cluster.bed.traffic()[0], before, strict=True)]
+        sent = [now.sent - then.sent for now, then in zip(cluster.bed.bytes()[0], before, strict=True)]
         return sent[0] / sum(sent)
 
     with Cluster(newest, hosts=2, ranks_per_host=2, rate="20Mbit") as cluster:

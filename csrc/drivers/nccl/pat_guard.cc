@@ -17,6 +17,7 @@
 
 #include "base/notice.h"
 #include "drivers/nccl/launcher_rank.h"
+#include "drivers/nccl/plugin_library.h"
 
 namespace theseus::nccl {
 namespace {
@@ -179,17 +180,7 @@ void note_guarded_communicator(int rank) {
   if (rank != 0) is_first_rank = false;
 }
 
-int unguarded_version(const void* in_nccl) {
-  Dl_info found{};
-  if (guards_each_call || in_nccl == nullptr || dladdr(in_nccl, &found) == 0) return 0;
-  void* const handle = dlopen(found.dli_fname, RTLD_LAZY | RTLD_NOLOAD);
-  const auto get_version =
-      reinterpret_cast<int (*)(int*)>(dlsym(handle == nullptr ? RTLD_DEFAULT : handle, "ncclGetVersion"));
-  int version = 0;
-  if (get_version != nullptr) get_version(&version);
-  if (handle != nullptr) dlclose(handle);
-  return version;
-}
+int unguarded_version(const void* in_nccl) { return guards_each_call ? 0 : version_at(in_nccl); }
 
 void guard_pat_by_environment(int version) {
   if (version < kFirstWithPatFault) return;

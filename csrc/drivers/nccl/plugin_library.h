@@ -44,6 +44,17 @@ inline const void* address_in_nccl() {
   return dlsym(library == nullptr ? RTLD_DEFAULT : library, "ncclGetVersion");
 }
 
+// Of the NCCL that has this address; 0 if it does not tell.
+inline int version_at(const void* in_nccl) {
+  Dl_info found{};
+  if (in_nccl == nullptr || dladdr(in_nccl, &found) == 0) return 0;
+  const OpenLibrary library(dlopen(found.dli_fname, RTLD_LAZY | RTLD_NOLOAD));
+  void* const get = dlsym(library == nullptr ? RTLD_DEFAULT : library.get(), "ncclGetVersion");
+  int version = 0;
+  if (get != nullptr) reinterpret_cast<int (*)(int*)>(get)(&version);
+  return version;
+}
+
 // `kind`: such as "ncclProfiler". Null if the library is, or has no such table.
 inline const void* table_in(void* library, const std::string& kind, int version) {
   return library == nullptr ? nullptr : dlsym(library, (kind + "_v" + std::to_string(version)).c_str());

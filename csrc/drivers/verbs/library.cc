@@ -4,6 +4,8 @@
 
 #include <string>
 
+#include "drivers/nccl/plugin_library.h"
+
 namespace theseus::verbs {
 namespace {
 
@@ -15,7 +17,9 @@ bool kernel_copies_registered_pages(void* library) {
 }
 
 Result<Library> load_library() {
-  void* const handle = dlopen("libibverbs.so.1", RTLD_NOW | RTLD_LOCAL);
+  const std::string named = nccl::setting_of_nccl("NCCL_IBVERBS_LIB");
+  void* handle = named.empty() ? nullptr : dlopen(named.c_str(), RTLD_NOW | RTLD_LOCAL);
+  if (handle == nullptr) handle = dlopen("libibverbs.so.1", RTLD_NOW | RTLD_LOCAL);
   if (handle == nullptr) {
     return Status::system("libibverbs.so.1 is missing (Debian, Ubuntu: apt-get install ibverbs-providers)");
   }

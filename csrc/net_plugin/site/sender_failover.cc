@@ -46,7 +46,7 @@ bool Sender::may_wait_for_group() const {
     const auto stream = streams_.find(each.first);
     return (stream == streams_.end() ? 0 : stream->second.posted) < each.second.due;
   };
-  return report_.own_open && std::ranges::any_of(report_.tags, is_unsent);
+  return report_.own_open && report_.tags.size() > 1 && std::ranges::any_of(report_.tags, is_unsent);
 }
 
 bool Sender::pieces_are_awaited() const {
