@@ -237,6 +237,11 @@ def test_the_wrapper_heals(library: str, site: dict, case: str, memory: dict) ->
     wrapped(library, site | memory, case)
 
 
+@pytest.mark.realtime
+def test_the_wrapper_closes_without_harm_to_other_devices(library: str, site: dict) -> None:
+    wrapped(library, site | {"SITE_GPUS": "1"}, "closed_during_a_detour")
+
+
 def test_the_wrapper_waits_for_late_ranks(library: str, site: dict) -> None:
     wrapped(library, site, "late_ends")
 

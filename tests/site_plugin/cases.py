@@ -165,6 +165,14 @@ def slow(plugin: Plugin) -> None:
     assert site("objects")[0] == site("cancelled")[0] == 0
 
 
+def closed_during_a_detour(plugin: Plugin) -> None:
+    """No request of a healthy device is cancelled."""
+    with connection(plugin) as (sender, receiver):
+        site("ns_per_byte")[0] = 200
+        until(lambda: shares(sender, receiver)[0] < 0.5 or None)
+    assert site("cancelled")[0] == 0
+
+
 def lanes_die(plugin: Plugin) -> None:
     """The slow device finishes what the others have begun."""
     with connection(plugin) as (sender, receiver):

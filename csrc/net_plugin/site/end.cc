@@ -68,7 +68,9 @@ void WrappedEnd::close() {
   std::unique_lock lock = enter();
   failure_ = Status::usage("the connection is closed");
   lock.unlock();  // the plugin may take long to close, and the watch thread now touches nothing
-  close_lanes();
+  for (size_t lane = 0; lane < kMaxPaths; ++lane) {
+    if (Link::discard(std::move(link_of_lane(lane)))) std::ignore = pinned_.release();
+  }
   loopback_.reset();
   own_.reset();
   unpin();

@@ -26,7 +26,7 @@ class WrappedEnd : public End, public std::enable_shared_from_this<WrappedEnd> {
  protected:
   // On the watch thread, with the lock. False if the frame is malformed.
   virtual bool take(uint32_t kind, WireReader& in) = 0;
-  virtual void close_lanes() = 0;
+  virtual std::unique_ptr<Link>& link_of_lane(size_t lane) = 0;
   // Whether an open request has a buffer in this region.
   virtual bool uses(const void* region) const = 0;
 

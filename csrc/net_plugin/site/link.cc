@@ -36,6 +36,11 @@ Link::~Link() {
   if (listener_ != nullptr) plugin_.finish.close_listener(listener_);
 }
 
+bool Link::discard(std::unique_ptr<Link> link) {
+  if (link == nullptr || !link->nic_.uses_rdma || !link->status_.ok() || link->open_requests_ == 0) return false;
+  return link.release()->established_;
+}
+
 Status Link::error(Code code, const char* call) const {
   return {code, std::string(call) + " of the site's plugin " + plugin_.name + " has returned error " +
                     std::to_string(static_cast<int>(code)) + " on " + nic_.name};
@@ -109,6 +114,7 @@ void* Link::post(std::span<const Buffer> buffers) {
     code = sends_ ? plugin_.version_8->send(connection_, data[0], short_sizes[0], tags[0], regions[0], &request)
                   : plugin_.version_8->receive(connection_, count, data, short_sizes, tags, regions, &request);
   }
+  if (request != nullptr) ++open_requests_;
   return check(code, sends_ ? "isend" : "irecv") ? request : nullptr;
 }
 
@@ -118,6 +124,7 @@ void* Link::flush(std::span<const Buffer> buffers) {
   void* request = nullptr;
   const Code code = plugin_.finish.flush(connection_, static_cast<int>(buffers.size()), all.data, all.short_sizes,
                                          all.regions, &request);
+  if (request != nullptr) ++open_requests_;
   return check(code, "iflush") ? request : nullptr;
 }
 
@@ -126,6 +133,7 @@ bool Link::test(void*& request, int* sizes) {
   int done = 0, unused[kMaxGrouped];
   if (!check(plugin_.finish.test(request, &done, sizes == nullptr ? unused : sizes), "test") || done == 0) return false;
   request = nullptr;
+  --open_requests_;
   return true;
 }
 

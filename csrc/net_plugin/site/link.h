@@ -21,6 +21,10 @@ class Link {
   Link(const Link&) = delete;
   Link& operator=(const Link&) = delete;
 
+  // For a lane, whose device is healthy. If a connection closes with open requests, the plugin for EFA ends all others
+  // of that device. So such a link stays open for good. True if its buffers must then stay too.
+  static bool discard(std::unique_ptr<Link> link);
+
   std::string handle() const { return {handle_.data(), handle_.size()}; }
   // Advances the set-up, and returns ready().
   bool establish();
@@ -54,6 +58,7 @@ class Link {
   void* offload_ = nullptr;
   Memory greeting_;
   void* greeting_request_ = nullptr;
+  int open_requests_ = 0;
   bool established_ = false;
   std::map<const void*, void*> regions_;
   Status status_;

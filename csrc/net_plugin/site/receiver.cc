@@ -229,7 +229,10 @@ void Receiver::advance() {
 bool Receiver::reopen(uint32_t link, uint32_t attempt) {
   if (link != kOwnLink) {
     Lane& lane = lanes_[link];
+    // The next lane takes over the slots, so one that has posted them must close. Its last pieces may be here already.
+    advance_lane(link);
     if (lane.placed < lane.received) return false;
+    if (lane.posted == 0) Link::discard(std::move(lane.link));
     lane = {};
     if (!pin(paths_)) return true;
     lane.link = std::make_unique<Link>(access_, nics_[link], "", /*greets=*/true);

@@ -52,7 +52,7 @@ class Receiver final : public WrappedEnd {
   };
 
   bool take(uint32_t kind, WireReader& in) override;
-  void close_lanes() override { lanes_ = {}; }
+  std::unique_ptr<Link>& link_of_lane(size_t lane) override { return lanes_[lane].link; }
   bool uses(const void* region) const override;
   void switch_division(WireReader& in);
   void send_report();

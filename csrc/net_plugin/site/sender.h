@@ -84,7 +84,7 @@ class Sender final : public WrappedEnd {
   }
 
   // sender_lanes.cc
-  void close_lanes() override { lanes_ = {}; }
+  std::unique_ptr<Link>& link_of_lane(size_t lane) override { return lanes_[lane].link; }
   void dial(uint32_t link);
   void advance_lanes();
   void open_lane(size_t index, bool is_wanted);

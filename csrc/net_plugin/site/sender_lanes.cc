@@ -75,6 +75,7 @@ void Sender::drop_lane(size_t index) {
   };
   if (std::ranges::any_of(lane.slots, is_copying)) return;
   for (; lane.done < lane.posted; ++lane.done) detours_->lost(index, lane.slots[lane.done % kLaneSlots].bytes);
+  Link::discard(std::move(lane.link));  // it has failed, or no piece is on its way
   lane = {};
   for (auto& [tag, stream] : streams_) {
     for (Send& send : stream.open) {
