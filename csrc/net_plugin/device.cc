@@ -42,7 +42,6 @@ void read_rail_and_plane(const verbs::Port& port, Device& device) {
 }
 
 void describe_port(const verbs::Port& port, const std::deque<Device>& earlier, Device& device) {
-  device.name = port.context()->device->name;
   device.pci_path = path_of_card(port.pci_folder());
   device.port = port.number();
   for (const Device& other : earlier) {
