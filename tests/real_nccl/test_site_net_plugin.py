@@ -47,7 +47,7 @@ def test_a_job_on_the_sites_plugin_outlives_a_slow_and_a_dead_nic(newest, tmp_pa
     with Cluster(newest, hosts=2, ranks_per_host=2, rate="20Mbit") as cluster:
         settings = {"NCCL_NET_PLUGIN": build_sockets(tmp_path / "site.so", 12), "NCCL_NET": "Sockets"}
         settings |= {"SITE_NICS": ",".join(cluster.bed.shape.interfaces()), "NCCL_PROTO": "Simple"}
-        settings |= {"NCCL_SOCKET_IFNAME": "=mgmt0", "THESEUS_AGENT": "off"}
+        settings |= {"NCCL_SOCKET_IFNAME": "=mgmt0", "THESEUS_AGENT": "off", "THESEUS_HEARTBEAT_TIMEOUT": "1.5"}
         cluster.start(
             "site_plugin.ranks.sums_until_stopped",
             OVER_PLUGIN,

@@ -54,7 +54,7 @@ class WrappedEnd : public End, public std::enable_shared_from_this<WrappedEnd> {
 
   const Access access_;
   const std::vector<Nic> nics_;
-  const uint64_t stall_ns_;     // after which a link that should move counts as dead
+  const uint64_t stall_ns_;     // after which a link that should move is suspected
   const uint64_t patience_ns_;  // after which a connection that cannot be healed fails
   Status failure_;
   std::unique_ptr<Link> own_;

@@ -37,7 +37,7 @@ Link::~Link() {
 }
 
 bool Link::discard(std::unique_ptr<Link> link) {
-  if (link == nullptr || !link->nic_.uses_rdma || !link->status_.ok() || link->open_requests_ == 0) return false;
+  if (link == nullptr || !link->status_.ok() || link->open_requests_ == 0) return false;
   return link.release()->established_;
 }
 

@@ -105,8 +105,8 @@ void Sender::watch_own_link() {
   suspects_own_ = is_broken || own_stalls_ >= kReportsOfStall;
   if (!suspects_own_ || has_asked_) return;
   check_own_link();
-  // RDMA reports a dead path by itself, and closing may end the device's other connections (Link::discard).
-  if (!is_broken && nics_[0].uses_rdma && static_cast<uint64_t>(own_stalls_) * pause_ns < patience_ns_ / 2) return;
+  // A silent link may only be slow, and closing may end the device's other connections (Link::discard).
+  if (!is_broken && static_cast<uint64_t>(own_stalls_) * pause_ns < patience_ns_ / 2) return;
   if (failure_.ok() && obstacle().empty()) abandon_own_link();
 }
 
