@@ -106,8 +106,11 @@ Detours::Parts Detours::divide(uint32_t bytes, PathSet usable) {
   });
   auto lines = static_cast<uint32_t>(bytes / kLineBytes * kLineBytes);
   for_paths(paths, [&](size_t path) {
-    const auto part = static_cast<uint32_t>(bytes * weight(path) / total / kLineBytes) * uint32_t{kLineBytes};
-    if (part >= kSmallestPart) lines -= parts[path] = std::min(part, lines);
+    // A very slow path saves up for a part, since without any it could not show that it has recovered.
+    double& due = paths_[path].saved += bytes * weight(path) / total;
+    if (due < kSmallestPart) return;
+    const auto part = static_cast<uint32_t>(std::min<double>(std::exchange(due, 0), lines));
+    lines -= parts[path] = part - part % uint32_t{kLineBytes};
   });
   parts[fastest] += lines;
   *std::find_if(parts.rbegin(), parts.rend(), [](uint32_t part) { return part > 0; }) += bytes % kLineBytes;

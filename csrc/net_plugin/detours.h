@@ -35,9 +35,9 @@ struct PathRecord {
   std::atomic<double> rate{0};  // bytes per second
   std::atomic<uint64_t> rated_at_ns{0};
   std::atomic<uint64_t> loaded_at_ns{0};  // fully; without that, the rate is only a lower bound
+  std::atomic<double> direct_rate{0};     // the last that no detour has affected; 0: unknown
   std::atomic<double> slow_speed{0};      // 0: it is healthy
   std::atomic<uint64_t> verdicts{0};      // how often it has become slow or healthy
-  std::atomic<uint64_t> withdrawals{0};   // of detours around it, which slow all its connections
   std::atomic<uint64_t> failed_at_ns{0};
 };
 struct PathRecords {
@@ -120,7 +120,9 @@ class Detours {
     double reference = 0;  // the latest
     uint64_t verdicts_seen = 0;
     double share = 0;
-    double owed = 0;  // bytes of undivided messages
+    double delay_ns = 0;  // the mean of its last window
+    double saved = 0;     // bytes that were too few for a part
+    double owed = 0;      // bytes of undivided messages
   };
   // The measurement of another path with padding.
   struct Probe {
@@ -135,14 +137,11 @@ class Detours {
   };
   // From the moment when an own path is found slow, until all are healthy.
   struct Episode {
-    double direct_rate = 0;  // of the own NICs' connections without a detour; 0: unknown
-    double detour_rate = 0;  // with it, in the last span
+    double detour_rate = 0;  // of the own NICs' connections, in the last span
     uint32_t largest_message = 0;
     int windows = 0;
     int slower_spans = 0;  // in a row
     size_t withdrawals = 0;
-    uint64_t withdrawals_seen = 0;  // in the first path's record
-    int withdrawn_at_window = 0;
     int retry_at_window = 0;
     // Of the current span.
     uint64_t bytes = 0;
@@ -162,6 +161,7 @@ class Detours {
   void close_windows(uint64_t now);
   void close_window(size_t index, uint64_t now);
   double reference_for(size_t index, uint64_t now, bool only_loaded) const;
+  bool keeps_up(size_t index) const;
   void retry_unused_spares(uint64_t now);
   void consider_probe(uint64_t now);
   void end_probe(uint64_t now);
@@ -185,6 +185,8 @@ class Detours {
   bool active_ = false;
   uint64_t review_at_ns_ = 0;
   uint32_t largest_message_ = 0;  // since windows were last closed
+  uint64_t detoured_at_close_ = 0;
+  uint64_t direct_windows_ = 0;  // in a row, in which no connection of the own NIC has taken a detour
   Probe probe_;
   Episode episode_;
 };

@@ -31,10 +31,13 @@ constexpr size_t kMostDoublings = 6;
 constexpr double kSlowerDetour = 0.9;
 constexpr uint64_t kSpanWindows = 4;
 constexpr int kSlowerSpans = 2;
-constexpr int kSettlingWindows = 8;
+constexpr uint64_t kSettlingWindows = 3;  // after which a rate no longer shows a detour's effect
 constexpr int kWithdrawnWindows = 64;
-// Where round trips limit the rate, a path with a small share cannot show that it has recovered. So every detour ends
-// after this many windows over its speed. Finding a slow path again takes at most about a hundredth of that time.
+// Where round trips limit the rate, a path delivers whatever share it is given. So while a slow path takes about as
+// long as a healthy one, its share grows by this factor.
+constexpr double kLoadGrowth = 1.1;
+// In case a recovery still goes unseen, every detour ends after this many windows over its speed. Finding a slow path
+// again takes at most about a hundredth of that time.
 constexpr double kDetourWindows = 500;
 constexpr int kSpareRetryWindows = 256;
 
@@ -70,8 +73,9 @@ void Detours::set_troubled(PathSet paths, uint64_t now) {
     path.shared.path->failed_at_ns = has_path(paths, index) ? now : 0;
     path.window = {};
     if (!has_path(own_, index)) return;
+    path.shared.path->direct_rate = 0;
     path.judge.assume(std::min(path.judge.speed(), kSpeedAfterFailure));
-    episode_ = {.withdrawals_seen = paths_[0].shared.path->withdrawals};
+    episode_ = {};
   });
   troubled_ = paths;
   end_probe(now);
@@ -87,8 +91,7 @@ void Detours::judge(uint64_t now) {
   if (has_expired()) {
     for (Path& path : paths_) path.judge.assume(1);
   }
-  if (was_slow == 0 || slow_own() == 0)
-    episode_ = {.direct_rate = direct_rate(), .withdrawals_seen = paths_[0].shared.path->withdrawals};
+  if (was_slow == 0 || slow_own() == 0) episode_ = {};
   if (slow_own() != 0 || probe_.windows >= kProbeWindows || now > probe_.began_at_ns + kLongestProbeNs) end_probe(now);
   set_shares(now);
 }
@@ -102,7 +105,7 @@ bool Detours::has_expired() const {
 // Own paths get equal parts, so the slowest sets the pace.
 double Detours::direct_rate() const {
   double slowest = RateBounds::kUnbounded;
-  for_paths(own_, [&](size_t path) { slowest = std::min(slowest, paths_[path].shared.path->rate.load()); });
+  for_paths(own_, [&](size_t path) { slowest = std::min(slowest, paths_[path].shared.path->direct_rate.load()); });
   return slowest * std::popcount(own_);
 }
 
@@ -119,7 +122,8 @@ void Detours::adopt_verdict(size_t index, uint64_t now) {
 // A path with a small share is seldom busy, so the busiest one ends the windows of all.
 void Detours::close_windows(uint64_t now) {
   const auto has_bytes = [this](const Path& path) {
-    return path.window.bytes >= timing_.window_bytes && path.window.deliveries >= kWindowDeliveries;
+    return static_cast<double>(path.window.bytes) >= path.judge.speed() * static_cast<double>(timing_.window_bytes) &&
+           path.window.deliveries >= kWindowDeliveries;
   };
   // Where copies are what is slow, no path is busy for long.
   const bool span_is_over = active_ && episode_.busy_ns >= kSpanWindows * timing_.window_ns;
@@ -127,6 +131,9 @@ void Detours::close_windows(uint64_t now) {
     return has_bytes(path) && (span_is_over || path.window.busy_ns >= timing_.window_ns);
   };
   if (std::ranges::none_of(paths_, is_full)) return;
+  const uint64_t detoured = paths_[0].shared.nic->detoured;
+  const bool is_direct = std::exchange(detoured_at_close_, detoured) == detoured && !active_;
+  direct_windows_ = is_direct ? direct_windows_ + 1 : 0;
   for (size_t index = paths_.size(); index-- > 0;) {
     if (has_bytes(paths_[index])) close_window(index, now);
   }
@@ -162,7 +169,11 @@ void Detours::close_window(size_t index, uint64_t now) {
                                     reference_for(index, compared_at, /*only_loaded=*/false));
   if (!was_slow || path.reference == 0) path.reference = reference;
   if (was_slow && reference > 0) path.reference += kReferenceGain * (reference - path.reference);
+  path.delay_ns = window.byte_ns / static_cast<double>(window.bytes);
+  const double grown = std::min(kLoadGrowth * path.judge.speed(), 1.0);
   path.judge.add(rate, path.reference);
+  if (was_slow && active_ && !std::isinf(rate.most) && keeps_up(index) && path.judge.speed() < grown)
+    path.judge.assume(grown);
   if (was_slow && path.reference == 0) path.judge.assume(1);
   if (probe_.path == index) ++probe_.windows;
 
@@ -175,10 +186,17 @@ void Detours::close_window(size_t index, uint64_t now) {
   record.rated_at_ns = now;
   if (has_queued(window) || probe_.path == index) record.loaded_at_ns = now;
   if (!has_path(own_, index)) return;
+  if (direct_windows_ >= kSettlingWindows) record.direct_rate = record.rate.load();
   const bool is_low = record.rate < PathJudge::kSlow * path.reference;
   if (path.judge.slow() != is_low) return;
   if ((record.slow_speed.exchange(is_low ? path.judge.speed() : 0) > 0) != is_low)
     path.verdicts_seen = ++record.verdicts;
+}
+
+bool Detours::keeps_up(size_t index) const {
+  return std::ranges::any_of(paths_, [&](const Path& other) {
+    return !other.judge.slow() && paths_[index].delay_ns <= kLoadGrowth * other.delay_ns;
+  });
 }
 
 // The median of the other NICs, so that neither a faster one nor a second slow one decides.
@@ -235,28 +253,19 @@ void Detours::time_detour(uint64_t now, bool busy) {
 void Detours::judge_detour() {
   Episode& episode = episode_;
   ++episode.windows;
-  std::atomic<uint64_t>& withdrawals = paths_[0].shared.path->withdrawals;
-  const uint64_t seen = std::exchange(episode.withdrawals_seen, withdrawals);
   if (!active_) {
     episode.timed_at_ns = 0;
-    // Earlier windows still show the detour's effect, and later ones may show that of another connection's retry.
-    if (episode.windows != episode.withdrawn_at_window + kSettlingWindows) return;
-    episode.direct_rate = direct_rate();
     // It was the path that had become slower.
-    if (episode.direct_rate < episode.detour_rate) episode.retry_at_window = episode.windows;
+    if (direct_rate() < episode.detour_rate) episode.retry_at_window = episode.windows;
     return;
   }
   episode.largest_message = std::max(episode.largest_message, largest_message_);
   if (has_only_short_messages()) episode.bytes = episode.busy_ns = 0;
-  if (episode.busy_ns >= kSpanWindows * timing_.window_ns) {
-    episode.detour_rate = per_second(std::exchange(episode.bytes, 0), std::exchange(episode.busy_ns, 0));
-    episode.slower_spans = episode.detour_rate < kSlowerDetour * episode.direct_rate ? episode.slower_spans + 1 : 0;
-  }
-  if (episode.slower_spans >= kSlowerSpans) episode.withdrawals_seen = ++withdrawals;
-  // Round trips may be all that limits another connection, so its verdict needs a sign here too.
-  if (episode.withdrawals_seen == seen || episode.slower_spans == 0) return;
+  if (episode.busy_ns < kSpanWindows * timing_.window_ns) return;
+  episode.detour_rate = per_second(std::exchange(episode.bytes, 0), std::exchange(episode.busy_ns, 0));
+  episode.slower_spans = episode.detour_rate < kSlowerDetour * direct_rate() ? episode.slower_spans + 1 : 0;
+  if (episode.slower_spans < kSlowerSpans) return;
   episode.slower_spans = 0;
-  episode.withdrawn_at_window = episode.windows;
   episode.retry_at_window = episode.windows + (kWithdrawnWindows << std::min(episode.withdrawals++, kMostDoublings));
 }
 

@@ -22,6 +22,21 @@ NicId id_at(const Control& control, size_t rank, int rail) {
   return std::cmp_less(rail, nics.size()) ? nics[static_cast<size_t>(rail)] : 0;
 }
 
+bool is_routed(const Control& control, RailPair pair) {
+  const Attachment from = nic_at(control, kSender, pair.own), to = nic_at(control, kReceiver, pair.peer);
+  return (!from.confined && !to.confined) || from.address.in_subnet(to.address, to.prefix);
+}
+
+// Paths that share a NIC cannot be judged apart, and fail together. So where `chosen` joins two rails, their other two
+// NICs are joined too.
+void make_way_for(const Control& control, RailPair chosen, std::vector<RailPair>& rails) {
+  const auto of_sender = std::ranges::find(rails, chosen.own, &RailPair::own);
+  const auto of_receiver = std::ranges::find(rails, chosen.peer, &RailPair::peer);
+  if (of_sender != rails.end() && of_receiver != rails.end() && is_routed(control, {of_receiver->own, of_sender->peer}))
+    std::swap(of_sender->peer, of_receiver->peer);
+  std::erase(rails, chosen);
+}
+
 // The ports of two fused devices pair up in turn, as NCCL's queue pairs do. Those that no route joins are left out.
 std::vector<RailPair> chosen_pairs(const Control& control) {
   std::vector<RailPair> pairs;
@@ -29,8 +44,7 @@ std::vector<RailPair> chosen_pairs(const Control& control) {
   const std::vector<int>&own = control.rails_of(kSender), &peer = control.rails_of(kReceiver);
   for (size_t turn = 0; turn < std::min(std::max(own.size(), peer.size()), kMaxPaths); ++turn) {
     const RailPair pair{own[turn % own.size()], peer[turn % peer.size()]};
-    const Attachment from = nic_at(control, kSender, pair.own), to = nic_at(control, kReceiver, pair.peer);
-    if ((!from.confined && !to.confined) || from.address.in_subnet(to.address, to.prefix)) pairs.push_back(pair);
+    if (is_routed(control, pair)) pairs.push_back(pair);
   }
   return pairs;
 }
@@ -47,7 +61,7 @@ std::vector<RailPair> paths_of(const Control& control) {
   const auto own = std::ranges::find(paths, control.rail_of(kSender), &RailPair::own);
   std::ranges::rotate(paths, own);
   const std::vector<RailPair> chosen = chosen_pairs(control);
-  for (const RailPair pair : chosen) std::erase(paths, pair);
+  for (const RailPair pair : chosen) make_way_for(control, pair, paths);
   paths.insert(paths.begin(), chosen.begin(), chosen.end());
   // The receiver follows the sender's setting.
   const bool spares = control.rank() == kReceiver || settings::failover();

@@ -14,6 +14,7 @@ namespace {
 
 // A longer time between two turns is a pause of the process.
 constexpr uint64_t kLongestTurnNs = 200'000'000;
+constexpr uint64_t kLongestPeerPauseNs = 1'800'000'000'000;
 constexpr int64_t kNcclDefault = -2;
 constexpr uint64_t kDefaultRoutingThreshold = 8192;
 
@@ -219,6 +220,7 @@ bool RdmaSender::on_signal(Signal signal, WireReader& in) {
     case Signal::Stopped: return take_stopped(in);
     case Signal::Offer: return take_offer(in);
     case Signal::Staged: return take_staged(in);
+    case Signal::StandIn: peer_uses_stand_in_ = in.flag(); return in.at_end();
     case Signal::Release: return take_release(in);
     default: return false;
   }
@@ -256,8 +258,9 @@ void RdmaSender::check_progress(uint64_t step_ns) {
   const bool waits = can_send || (is_cut_off && (unfinished_ > 0 || awaits_offer_));
   stuck_ns_ = moved || !waits ? 0 : stuck_ns_ + step_ns;
   if (stuck_ns_ == 0 || static_cast<double>(stuck_ns_) <= 1e9 * seconds_to_give_up()) return;
-  // Probes also stand still when a paused receiver has run out of receives. Only then does the NIC never give up.
-  if (!can_send && usable_ != 0) return;
+  // Probes also stand still when a paused receiver has run out of receives. In any other case a NIC has given up by
+  // now, but Soft-RoCE never does.
+  if (!can_send && usable_ != 0 && stuck_ns_ < kLongestPeerPauseNs) return;
   std::string why = "nothing has arrived for " + std::to_string(stuck_ns_ / 1'000'000'000) +
                     " s (THESEUS_HEARTBEAT_TIMEOUT, NCCL_IB_TIMEOUT)";
   if (const Status here = staging_failure(); !here.ok()) why += "; " + here.message();

@@ -23,7 +23,8 @@ EndPorts EndPorts::of(std::vector<const verbs::Port*> by_path, size_t own_count)
   for (size_t path = ports.by_path.size(); path-- > own_count;) {
     const verbs::Port* const port = ports.by_path[path];
     const PciDistance distance = own.empty() ? PciDistance::Sys : port->distance_to(own);
-    if (distance <= std::min(limit, PciDistance::Pxb)) {
+    // Towards a host with more NICs, a port has several paths.
+    if (port == ports.by_path[0] || distance <= std::min(limit, PciDistance::Pxb)) {
       ports.near |= only_path(path);
     } else if (distance <= nearest) {
       nearest = distance;

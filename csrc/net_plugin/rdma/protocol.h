@@ -32,6 +32,7 @@ enum class Signal : uint32_t {
   Staged,     // receiver: why there is none yet; or no text, its address, the bytes of a slot, its paths and their keys
   Release,    // receiver: a slot and a ticket for which it has no lane
   Unstage,    // sender: it no longer needs that memory
+  StandIn,    // receiver: whether a far NIC makes its copies
 };
 
 // NCCL has at most 32 receives in flight. Messages are numbered by their offers, and have the slot of that number.

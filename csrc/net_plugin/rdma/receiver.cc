@@ -265,6 +265,8 @@ bool RdmaReceiver::take_stop(WireReader& in) {
   const uint64_t listed = in.left() / sizeof(Piece);
   if (!in.ok() || lane == lanes_.end() || listed > acknowledged) return false;
   if (lane->queues != nullptr) (void)poll(*lane);
+  lane->queues.reset();  // an acknowledgement may precede its data, which is in memory only after this
+  if (offer_lane_ == &*lane) offer_lane_ = nullptr;
   if (acknowledged - listed > lane->arrived) return false;
   for (uint64_t write = acknowledged - listed; write < acknowledged; ++write) {
     Piece piece;

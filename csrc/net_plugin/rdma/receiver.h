@@ -84,6 +84,7 @@ class RdmaReceiver final : public RdmaEnd {
   std::array<Staged, kStagingSlots> staged_;
   bool owes_staging_ = false;         // the sender has asked for it
   bool has_refused_staging_ = false;  // since then
+  bool uses_stand_in_ = false;        // as the sender knows it
   Flushes flushes_;
   std::list<Flush> flushing_, flushed_;  // the latter are for reuse
 };

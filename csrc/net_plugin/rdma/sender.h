@@ -137,6 +137,7 @@ class RdmaSender final : public RdmaEnd {
   bool splits_ = false;                         // NCCL_IB_SPLIT_DATA_ON_QPS
 
   RemoteStaging remote_;
+  bool peer_uses_stand_in_ = false;
   std::array<Part, kStagingSlots> staged_;
   SlotSet unacknowledged_slots_ = 0;
   SlotSet unreleased_slots_ = 0;  // by the receiver

@@ -20,13 +20,15 @@ PathSet RdmaSender::paths_for(const Piece& piece) {
   const Offer& offer = table_->offers[piece.slot()];
   PathSet here = region.direct, there = offer.direct;
   if (!detours_->active()) return usable_ & here & there & detours_->own();
+  // A far NIC may not reach the GPU at all, so that is risked only where nothing else is left.
+  const bool may_use_stand_in = (here & there & ~pairs_->troubled()) == 0;
   if (region.staged != 0) {
     want_staging();
-    if (staging_works()) here |= region.staged & staging_->paths();
+    if (staging_works() && (may_use_stand_in || !staging_->uses_stand_in())) here |= region.staged & staging_->paths();
   }
   if (offer.staged != 0) {
     if (!std::exchange(remote_.requested, true)) signal(Signal::Stage, {});
-    there |= offer.staged & remote_.paths;
+    if (may_use_stand_in || !peer_uses_stand_in_) there |= offer.staged & remote_.paths;
   }
   return usable_ & here & there;
 }

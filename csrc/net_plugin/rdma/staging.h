@@ -7,7 +7,7 @@
 //
 // If no near NIC can copy, one far NIC stands in. It flushes after each write to the GPU. What may be LL128, it writes
 // twice: first with the flags inverted, and then as they are. The second write changes only flags, so its order does
-// not matter.
+// not matter. Under LL those 8 bytes hold data and its flag, and NCCL relies on every path to keep them together.
 #pragma once
 
 #include <array>
@@ -37,6 +37,7 @@ class Staging {
 
   // Whether a NIC has shown that it can copy.
   bool ready() const { return (wanted() & pairs_.ready() & ~pairs_.troubled()) != 0; }
+  bool uses_stand_in() const { return (wanted() & ports_.stand_in) != 0; }
   // An error while all NICs that may copy have failed.
   Status failure() const { return (wanted() & ~pairs_.troubled()) == 0 ? why_not() : Status(); }
   // Begins a copy between the slot and `gpu_address`, which lies in `region`.

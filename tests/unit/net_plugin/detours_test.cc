@@ -68,6 +68,7 @@ class Host {
   }
 
   std::array<double, kMaxPaths> health = {};
+  uint64_t round_trip_ns = 8'000;
   PathSet light = 0;              // NICs whose connections send only short messages
   double copy_cost = 0;           // how often a detoured byte also passes its own NIC
   uint32_t pauses_per_mille = 0;  // of the threads' polls
@@ -126,11 +127,10 @@ class Host {
   }
 
   void write(Sender& sender, size_t path, uint64_t message, uint32_t bytes) {
-    constexpr uint64_t kRoundTripNs = 8'000;
     const uint64_t sent_ns = occupy((sender.own + path) % shape_.nics, bytes);
     sender.detours.posted(path, bytes);
     if (sender.writes[path].empty()) sender.detours.skip(path, now);
-    sender.writes[path].push_back({message, sent_ns + kRoundTripNs, bytes, path});
+    sender.writes[path].push_back({message, sent_ns + round_trip_ns, bytes, path});
   }
 
   const Shape shape_;
@@ -202,6 +202,18 @@ TEST(Detours, IdleNicsHelpOneThatWasSlowFromTheStart) {
     host.health[0] = 1;
     host.run(20);
     EXPECT_EQ(host.run(2).detoured, 0) << health;
+  }
+}
+
+TEST(Detours, ANicComesBackWhereRoundTripsLimitAllRates) {
+  for (const size_t busy : {1, 4}) {
+    Host host({.busy = busy});
+    host.round_trip_ns = 200'000;
+    host.health[0] = 0.001;
+    EXPECT_GT(host.run(2, 128 << 10).detoured, 0);
+    host.health[0] = 1;
+    host.run(50, 128 << 10);
+    EXPECT_EQ(host.run(2, 128 << 10).detoured, 0) << busy;
   }
 }
 

@@ -4,9 +4,9 @@
 // write from a buffer carries a label for its message and its offset there, also through pinned memory. There its first
 // and last line are real, so that what the plugin does to their flags shows.
 //
-// The GPU assumes the worst. No NIC's write is certain to be visible before that NIC has read from the GPU, or 90 ms
-// have passed. A far NIC's bytes appear in any order, so a flag of LL128 comes before its line unless the line is
-// visible already.
+// The GPU assumes the worst. No NIC's write is certain to be visible before that NIC has read from the GPU or has
+// destroyed a queue pair, or 90 ms have passed. A far NIC's bytes appear in any order, so a flag of LL128 comes before
+// its line unless the line is visible already.
 #pragma once
 
 #include <deque>

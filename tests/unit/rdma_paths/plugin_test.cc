@@ -217,6 +217,7 @@ TEST_P(DetourSpeed, IsNearTheBoundFromTheThirdBurstOn) {
   // A slow link is the same at either end.
   for (int faulty_host = percent == 0 ? 0 : 1; faulty_host < 2; ++faulty_host) {
     BusyHost host(nics, on_gpu);
+    host.job.memory.far_nics_reach_gpus = percent == 0;
     host.world.inflict(host.world.fabric.nic(faulty_host, 0), percent == 50   ? Fault::Half
                                                               : percent == 10 ? Fault::Tenth
                                                                               : Fault::Dead);
