@@ -110,6 +110,11 @@ int Devices::count() const {
   return static_cast<int>(devices_.size());
 }
 
+bool Devices::all_on_pci() const {
+  const std::lock_guard lock(mutex_);
+  return std::ranges::none_of(devices_, [](const Device& device) { return device.pci_path.empty(); });
+}
+
 Result<const Device*> Devices::at(int device) const {
   const std::lock_guard lock(mutex_);
   if (device >= 0 && device < std::ssize(devices_)) return &devices_[static_cast<size_t>(device)];

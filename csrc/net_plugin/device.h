@@ -36,6 +36,8 @@ class Devices {
   Devices(const Peer& self, int release);
 
   int count() const;
+  // NCCL would take software devices for the ports of one card, fuse them, and then find no path to the result.
+  bool all_on_pci() const;
   Result<const Device*> at(int device) const;
   // Adds a device that consists of these, and returns its number.
   Result<int> fuse(std::span<const int> parts);

@@ -371,7 +371,7 @@ Code start(Logger logger, void** context, const CommunicatorConfig* config, Argu
     theseusNetPlugin = started.ok() ? 0 : 1;
     if (!started.ok()) return warn(started);
     if constexpr (requires { own.data_path; }) {
-      if (!Process::get()->uses_rdma()) own.data_path.fuse_devices = nullptr;
+      if (!Process::get()->uses_rdma() || !own_devices.load()->all_on_pci()) own.data_path.fuse_devices = nullptr;
     }
   }
   if (context == nullptr) return Code::Success;

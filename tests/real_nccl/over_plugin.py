@@ -5,12 +5,13 @@ import hashlib
 import itertools
 import json
 import os
+import re
 import time
 
 import numpy as np
 
 from benchmarks.rigs.rank import all_reduce
-from benchmarks.rigs.verbs import LIBRARY, SILENT, UP, hgx_host, on_testbed, traffic_of
+from benchmarks.rigs.verbs import DOWN, LIBRARY, SILENT, UP, hgx_host, on_testbed, traffic_of
 from real_nccl.cases import check_sum, sums_and_messages
 
 COUNT, MOST_CALLS = 70001, 60
@@ -105,6 +106,23 @@ def sum_with_a_dead_card(rank):
     rank.check(rank.nccl.ncclCommAbort(comm))
     far = traffic_of(emulator, rank.number, 1)
     return error, far.to_far_gpu + far.from_far_gpu
+
+
+def sums_on_a_card_with_two_ports(rank):
+    """Returns each port's bytes while both work, and the wrong elements before and after one goes down."""
+    emulator, host = on_hgx_host(rank, VERBS_GPU_SWITCHES="0"), rank.folder / f"host{rank.number}"
+    first, second = (host / "sys" / f"rxe{rank.number}_{port}" / "device" for port in range(2))
+    (place := first.resolve().with_suffix(".1")).mkdir()
+    second.unlink()
+    second.symlink_to(place)
+    text, nets = (host / "topology.xml").read_text(), r"<net [^>]*>"
+    own, other = re.findall(nets, text)
+    (host / "topology.xml").write_text(text.replace(other, "").replace(own, own + other))
+    comm = rank.join()
+    wrong = wrong_elements(rank, comm, 0)
+    sent = [traffic_of(emulator, rank.number, port).bytes for port in range(2)]
+    emulator.emulated_verbs_set_link(b"rxe0_0", DOWN)
+    return sent, outcome(rank, emulator, comm, wrong + wrong_elements(rank, comm, 1))["wrong"]
 
 
 def traced_sums(rank):

@@ -119,6 +119,14 @@ def test_a_dead_card_without_a_safe_detour_ends_the_job(newest, tmp_path):
     assert re.search("WARN.*no NIC can copy.*rxe0_0.*NCCL_NET_GDR_LEVEL.*NCCL_IB_HCA", log_in(tmp_path))
 
 
+def test_nccl_fuses_the_ports_of_a_card(newest, tmp_path):
+    for (first, second), wrong in on_hgx_hosts(
+        newest, "sums_on_a_card_with_two_ports", tmp_path, {"NCCL_PROTO": "Simple"}
+    ):
+        assert wrong == 0 < first == pytest.approx(second, rel=0.1)
+    assert set(re.findall(r"via NET/(\w+/\d)", log_in(tmp_path))) == {"Theseus/2"}
+
+
 def traffic_in(trace):
     """What a transport's pairs do for the job. Probes, padding and the format of offers are its own matter.
 
