@@ -24,21 +24,38 @@ SiteLibrary site_library;
 
 const char* name_in(const void* table) { return *static_cast<const char* const*>(table); }
 
+const void* global_symbol(const char* name) { return dlsym(nccl::OpenLibrary(dlopen(nullptr, RTLD_NOW)).get(), name); }
+
+bool is_preloaded() { return global_symbol(nccl::kNetPluginMark) != nullptr; }
+
+// Not by malloc or free: a program that takes their addresses may have its own stubs for them.
+bool has_other_allocator() {
+  const nccl::OpenLibrary libc(dlopen("libc.so.6", RTLD_NOW | RTLD_NOLOAD));
+  return global_symbol("malloc_usable_size") != dlsym(libc.get(), "malloc_usable_size");
+}
+
 nccl::OpenLibrary open_site_library(const std::string& name, bool is_default) {
   if (name.empty() || name == "theseus" || nccl::is_word(name, "none")) return nullptr;
   // If this library is preloaded, a plugin's references to its own tables would otherwise lead to ours.
-  const nccl::OpenLibrary program(dlopen(nullptr, RTLD_NOW));
-  const int binding = dlsym(program.get(), nccl::kNetPluginMark) == nullptr ? 0 : RTLD_DEEPBIND;
+  const int binding = is_preloaded() ? RTLD_DEEPBIND : 0;
+  // It would then give that allocator's memory to the C library's free().
+  if (binding != 0 && has_other_allocator()) {
+    warn_job_once("the site's net plugin '" + name +
+                  "' is not looked for, because ours is preloaded and the program has its own malloc; " +
+                  "name ours by its path in NCCL_NET_PLUGIN instead, or set NCCL_NET=Theseus");
+    return nullptr;
+  }
   nccl::OpenLibrary library = nccl::open_plugin("libnccl-net", name, RTLD_NOW | binding);
   if (library == nullptr && !is_default) {
     const char* const why = dlerror();
-    warn_job_once("the net plugin '" + name + "' does not load: " + (why == nullptr ? "" : why));
+    warn_process_once("the net plugin '" + name + "' does not load: " + (why == nullptr ? "" : why));
   }
   if (library != nullptr && dlsym(library.get(), nccl::kNetPluginMark) != nullptr) return nullptr;
   return library;
 }
 
 SiteLibrary find_site_library(int nccls_newest, const std::string& network) {
+  if (is_preloaded() && nccl::is_word(network, kPluginName)) return {};
   std::string list = settings::net_plugin_next();
   if (list.empty()) list = setting_in_nccl_files("NCCL_NET_PLUGIN");
   SiteLibrary found;
@@ -62,6 +79,7 @@ const void* find_net_table(int version) {
   static const auto& network = *new std::string(nccl::setting_of_nccl("NCCL_NET"));
   static bool has_searched = false;
   if (!std::exchange(has_searched, true)) site_library = find_site_library(version, network);
+  if (version >= 11) forget_fused_devices();
   const void* const of_site = site_library.net;
   // NCCL passes over a table whose name is not that of NCCL_NET.
   if (of_site == nullptr) return net_table(version, network.empty() ? kPluginName : network.c_str(), nullptr);

@@ -15,6 +15,7 @@
 #include "net_plugin/tcp/receiver.h"
 #include "net_plugin/tcp/sender.h"
 #include "net_plugin/unserved.h"
+#include "ranks/priority/running_call.h"
 
 namespace theseus::nccl_net {
 namespace {
@@ -83,11 +84,13 @@ Code finalize(void* context) {
 }
 
 Code count_devices(int* count) {
+  if (const site::Plugin* const site = wrapped_plugin) return site->count_shown(count);
   *count = own_devices == nullptr ? 0 : own_devices.load()->count();
   return Code::Success;
 }
 
 Code fuse_devices(int* device, int* count_and_parts) {
+  if (const site::Plugin* const site = wrapped_plugin) return site->fuse(device, count_and_parts);
   const Result<int> fused =
       own_devices.load()->fuse({count_and_parts + 1, static_cast<size_t>(std::max(*count_and_parts, 0))});
   if (fused.ok()) *device = *fused;
@@ -157,9 +160,19 @@ Code hand_out_end(const Result<EndHandle>& end, void** out) {
   return report(end.status());
 }
 
+int class_in(const CommunicatorConfig* config) { return config == nullptr ? kNoTrafficClass : config->traffic_class; }
+
+// Only our transport knows the names of running_call.h. Their low byte is the program's class, or 0 for none.
+CommunicatorConfig config_for_site(int traffic_class) {
+  if (RunningCall::named(traffic_class) == nullptr) return {traffic_class};
+  const int own = static_cast<uint8_t>(traffic_class);
+  return {own == 0 ? kNoTrafficClass : own};
+}
+
 Code connect_with(Context& context, int traffic_class, int device, void* handle, void** sender) {
   if (const site::Plugin* const site = wrapped_plugin) {
-    return hand_out_end(context.connector.connect({site, context.of_site, {traffic_class}}, device, handle), sender);
+    const site::Access access{site, context.of_site, config_for_site(traffic_class)};
+    return hand_out_end(context.connector.connect(access, device, handle), sender);
   }
   const Result<const Device*> own = device_at(device);
   return open_end<RdmaSender, TcpSender>(own.ok() ? connect_to(*Process::get(), (*own)->rails, handle) : own.status(),
@@ -167,8 +180,7 @@ Code connect_with(Context& context, int traffic_class, int device, void* handle,
 }
 
 Code connect_10(int device, CommunicatorConfig* config, void* handle, void** sender, void** /*offload*/) {
-  return connect_with(shared_context(), config == nullptr ? kNoTrafficClass : config->traffic_class, device, handle,
-                      sender);
+  return connect_with(shared_context(), class_in(config), device, handle, sender);
 }
 
 Code connect_8(int device, void* handle, void** sender, void** offload) {
@@ -283,7 +295,8 @@ int release_of_nccl() {
 Status start_own_transport() {
   const Result<Process>& process = Process::get();
   if (!process.ok()) {
-    warn_process_once("the net plugin cannot start, so it heals nothing: " + process.status().message());
+    warn_process_once("the net plugin cannot start, so it gives neither healing nor priorities: " +
+                      process.status().message());
     return process.status();
   }
   const std::string network = nccl::setting_of_nccl("NCCL_NET");
@@ -291,9 +304,9 @@ Status start_own_transport() {
       network.empty() || nccl::is_word(network, "Socket") || (nccl::is_word(network, "IB") && process->uses_rdma());
   const std::string feature = unserved_feature(*process);
   if (!feature.empty() && nccl_can_serve) {
-    const std::string line = "NCCL's own transport runs, without healing, because the net plugin lacks " + feature +
-                             "; NCCL_NET=Theseus uses the plugin all the same";
-    warn_job_once(line);
+    const std::string line = "NCCL's own transport runs, without healing or priorities, because the net plugin lacks " +
+                             feature + "; NCCL_NET=Theseus uses the plugin all the same";
+    feature == unserved_by_ports(*process) ? warn_process_once(line) : warn_job_once(line);
     return Status::usage(line);
   }
   const int release = release_of_nccl();
@@ -301,9 +314,11 @@ Status start_own_transport() {
   for (const std::string& lost : {feature, minor_unserved_feature(*process, devices, release)}) {
     if (!lost.empty()) warn_job_once("the net plugin runs without " + lost);
   }
+  const char* const medium = process->uses_rdma() ? " over verbs" : " over TCP";
+  // NCCL would fail here, but jobs rely on `theseus run --net-plugin` to override the name.
   if (!nccl_can_serve && !nccl::is_word(network, kPluginName)) {
     warn_process_once("NCCL_NET=" + network +
-                      " names no network that works here, so the net plugin uses its own transport");
+                      " names no network that works here, so the net plugin uses its own transport" + medium);
   }
   // Where GPUs hang on the processor by C2C, NCCL would use LL128 for host memory too. That needs lines of 128 bytes to
   // appear at once, as a NIC's writes do, and a processor's copy need not.
@@ -312,8 +327,25 @@ Status start_own_transport() {
   std::string names;
   for (int device = 0; device < devices.count(); ++device)
     names += (device == 0 ? "" : ", ") + (*devices.at(device))->name;
-  log_choice(names + (process->uses_rdma() ? " over verbs" : " over TCP"));
+  log_choice(names + medium);
   return {};
+}
+
+// The site's table, except that the function which takes a traffic class gets the program's.
+template <class Table>
+Table untouched(Table table) {
+  if constexpr (requires { table.finalize; }) {
+    table.init = [](void** context, uint64_t communicator, CommunicatorConfig* config, Logger logger, void* profiler) {
+      CommunicatorConfig for_site = config_for_site(class_in(config));
+      return Offer<Table>::of_site->init(context, communicator, &for_site, logger, profiler);
+    };
+  } else if constexpr (requires { table.data_path; }) {
+    table.connect = [](int device, CommunicatorConfig* config, void* handle, void** sender, void** offload) {
+      CommunicatorConfig for_site = config_for_site(class_in(config));
+      return Offer<Table>::of_site->connect(device, &for_site, handle, sender, offload);
+    };
+  }
+  return table;
 }
 
 // After the init of the site's plugin, which may have changed its table. False: NCCL calls that plugin directly.
@@ -323,14 +355,13 @@ bool wrap(Table& own, const Table& of_site) {
   const std::string obstacle = Process::get().ok() ? plugin.obstacle() : Process::get().status().message();
   if (!obstacle.empty()) {
     leave_to_site(of_site.name, obstacle);
-    own = of_site;
+    own = untouched(of_site);
     return false;
   }
   own.name = of_site.name;
-  own.count_devices = of_site.count_devices;
   own.properties = of_site.properties;
   if constexpr (requires { own.data_path; }) {
-    own.data_path.fuse_devices = of_site.data_path.fuse_devices;
+    if (of_site.data_path.fuse_devices == nullptr) own.data_path.fuse_devices = nullptr;
     if (plugin.set_up.register_dma_buf == nullptr) own.data_path.set_up.register_dma_buf = nullptr;
   } else if (plugin.set_up.register_dma_buf == nullptr) {
     own.set_up.register_dma_buf = nullptr;
@@ -364,7 +395,9 @@ Code start(Logger logger, void** context, const CommunicatorConfig* config, Argu
     if (!wrap(own, *of_site)) return code;
   } else {
     if (of_site != nullptr) {
-      warn_job_once("the site's net plugin " + std::string(own.name) + " finds no network, so it is not used");
+      warn_process_once("the site's net plugin " + std::string(own.name) +
+                        " finds no network, so neither it nor any later plugin of a list is used; "
+                        "THESEUS_NET_PLUGIN_NEXT names another, or none");
       if (nccl::setting_of_nccl("NCCL_NET").empty()) own.name = kPluginName;
     }
     const Status started = start_own_transport();
@@ -375,8 +408,7 @@ Code start(Logger logger, void** context, const CommunicatorConfig* config, Argu
     }
   }
   if (context == nullptr) return Code::Success;
-  *context = new Context{.traffic_class = config == nullptr ? kNoTrafficClass : config->traffic_class,
-                         .of_site = wrapped_plugin == nullptr ? nullptr : *context};
+  *context = new Context{.traffic_class = class_in(config), .of_site = wrapped_plugin == nullptr ? nullptr : *context};
   return Code::Success;
 }
 
@@ -386,7 +418,8 @@ Code init_10(Logger logger, void* profiler) { return start<Plugin10>(logger, nul
 
 template <class Table>
 Code init_context(void** context, uint64_t communicator, CommunicatorConfig* config, Logger logger, void* profiler) {
-  return start<Table>(logger, context, config, context, communicator, config, logger, profiler);
+  CommunicatorConfig for_site = config_for_site(class_in(config));
+  return start<Table>(logger, context, config, context, communicator, &for_site, logger, profiler);
 }
 
 template <class Properties, class Table = ContextPlugin<Properties>>
@@ -406,8 +439,12 @@ const void* offer_table(const void* of_site, const Table& table) {
 
 }  // namespace
 
+void forget_fused_devices() {
+  if (Devices* const devices = own_devices) devices->forget_fused();
+  if (const site::Plugin* const site = wrapped_plugin) site->hide_fused();
+}
+
 const void* net_table(int version, const char* name, const void* of_site) {
-  if (Devices* const devices = own_devices; devices != nullptr && version >= 11) devices->forget_fused();
   switch (version) {
     case 8:
       return offer_table(of_site, Plugin8{name, init_8, count_devices, get_properties, listen_8, connect_8, kSetUp,
@@ -429,8 +466,8 @@ void guard_nccl(const void* in_nccl) {
 
 void leave_to_site(const std::string& name, const std::string& why) {
   theseusNetPlugin = 1;
-  warn_job_once("the site's net plugin " + name + " runs alone, without healing, because " + why +
-                "; NCCL_NET=Theseus replaces it");
+  warn_process_once("the site's net plugin " + name + " runs alone, without healing or priorities, because " + why +
+                    "; NCCL_NET=Theseus replaces it");
 }
 
 }  // namespace theseus::nccl_net

@@ -13,6 +13,8 @@ extern "C" std::atomic<int> theseusNetPlugin;  // NOLINT(readability-identifier-
 
 // Whenever NCCL loads the plugin. Null for a version that we lack. `of_site`: the table to wrap, or null.
 const void* net_table(int version, const char* name, const void* of_site);
+// Whenever an NCCL loads the plugin that then fuses its devices anew.
+void forget_fused_devices();
 // Against the known faults of the NCCL that has this address.
 void guard_nccl(const void* in_nccl);
 // Tells the user and the profiler that NCCL calls the site's plugin directly.

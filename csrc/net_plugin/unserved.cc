@@ -10,6 +10,7 @@
 #include "drivers/nccl/launcher_rank.h"
 #include "drivers/nccl/plugin_library.h"
 #include "drivers/verbs/port.h"
+#include "ranks/priority/coflow.h"
 
 namespace theseus::nccl_net {
 namespace {
@@ -78,15 +79,6 @@ bool has_floating_lid(const verbs::Port& port) {
          (gid[4] != 0 || gid[5] != 0);
 }
 
-std::string unserved_by_ports(const Process& process) {
-  for (const Attachment& nic : process.self.rdma.ports) {
-    const verbs::Port& port = *verbs::port_named(nic.name);
-    if (has_data_direct(port)) return "Data Direct (" + nic.name + " has it, and NCCL_IB_DATA_DIRECT is not 0)";
-    if (has_floating_lid(port)) return "routing between InfiniBand subnets (" + nic.name + " has a floating LID)";
-  }
-  return "";
-}
-
 std::string unserved_in_release(const Devices& devices, int release) {
   // Later releases start their own, whatever the net plugin is.
   if (release >= 22807 && release < 22907 && number_of_nccl("NCCL_GIN_ENABLE", 1) != 0) {
@@ -102,6 +94,15 @@ std::string unserved_in_release(const Devices& devices, int release) {
 }
 
 }  // namespace
+
+std::string unserved_by_ports(const Process& process) {
+  for (const Attachment& nic : process.self.rdma.ports) {
+    const verbs::Port& port = *verbs::port_named(nic.name);
+    if (has_data_direct(port)) return "Data Direct (" + nic.name + " has it, and NCCL_IB_DATA_DIRECT is not 0)";
+    if (has_floating_lid(port)) return "routing between InfiniBand subnets (" + nic.name + " has a floating LID)";
+  }
+  return "";
+}
 
 std::string unserved_feature(const Process& process) {
   // Not by uses_rdma(), so that a host whose ports are down chooses as the others do.
@@ -137,6 +138,13 @@ void warn_process_once(const std::string& line) {
   static auto& said = *new std::set<std::string>;
   const std::lock_guard lock(mutex);
   if (said.insert(line).second) warn_user(line);
+}
+
+void warn_of_lost_priorities(const std::string& plugin) {
+  static std::atomic<bool> has_warned{false};
+  if (has_warned || (!coflows_in_use() && !job_has_level()) || has_warned.exchange(true)) return;
+  warn_user("the net plugin applies neither Hermod's tags nor LEVELLER's level, because the site's plugin " + plugin +
+            " carries the data; NCCL_NET=Theseus replaces it");
 }
 
 }  // namespace theseus::nccl_net

@@ -10,6 +10,8 @@ namespace theseus::nccl_net {
 
 // One that this job would use, in words, with the setting that turns it off; empty if there is none.
 std::string unserved_feature(const Process& process);
+// The same for one of this host's ports, which other hosts may lack.
+std::string unserved_by_ports(const Process& process);
 // The same for one that is no reason to leave the job to NCCL. `release`: NCCL's.
 std::string minor_unserved_feature(const Process& process, const Devices& devices, int release);
 
@@ -17,5 +19,7 @@ std::string minor_unserved_feature(const Process& process, const Devices& device
 // repeats a line.
 void warn_job_once(const std::string& line);
 void warn_process_once(const std::string& line);
+// Before each send over the site's plugin, since tags and levels may begin at any time.
+void warn_of_lost_priorities(const std::string& plugin);
 
 }  // namespace theseus::nccl_net

@@ -37,6 +37,7 @@ def show(plugin, device, members):
     return [getattr(plugin.properties(device), each) for each in members.split()]
 """
 NAME = "print(repr(outcome(lambda: load().name)))"
+LATER_RANK = {"RANK": "3", "WORLD_SIZE": "4"}
 
 
 def python(settings: dict[str, str], *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -129,7 +130,7 @@ def test_ports_stay_apart_on_request(library: str) -> None:
         (True, "NCCL_NET=Socket", INVALID_USAGE, "NCCL_IB_DISABLE"),
         (False, "NCCL_IB_OOO_RQ=1 NCCL_NET=Socket", "Socket", None),
         (False, "NCCL_SOCKET_NTHREADS=4", INVALID_USAGE, "NCCL_SOCKET_NTHREADS"),
-        (False, "NCCL_NET=IB", "IB", "names no network"),
+        (False, "NCCL_NET=IB", "IB", "its own transport over TCP"),
     ],
 )
 def test_no_feature_is_lost_silently(
@@ -146,7 +147,7 @@ def test_data_direct_is_left_to_nccl(library: str, tmp_path: Path) -> None:
     command = ["cc", "-shared", "-xc", "-", "-Wl,-soname,libmlx5.so.1", "-o", tmp_path / "mlx5.so"]
     subprocess.run(command, input=source, text=True, check=True)
     lines = [f"c.CDLL('{tmp_path}/mlx5.so')", NAME]
-    name, [warning] = ask(library, emulated_verbs(), *lines)
+    name, [warning] = ask(library, emulated_verbs() | LATER_RANK, *lines)
     assert (name, "Data Direct" in warning) == (INVALID_USAGE, True)
     assert ask(library, emulated_verbs() | {"NCCL_IB_DATA_DIRECT": "0"}, *lines) == ("Theseus", [])
 
@@ -182,9 +183,42 @@ def test_our_preloaded_symbols_do_not_replace_the_sites(library: str, site: dict
     assert ask(library, site | {"LD_PRELOAD": library}, NAME) == ("Sockets", [])
 
 
+@pytest.mark.skipif(bool(ASAN_BUILD), reason="AddressSanitizer must be preloaded first")
+def test_preloading_leaves_the_sites_library_closed_if_unwanted_or_unsafe(
+    library: str, site: dict, tmp_path: Path
+) -> None:
+    line = "print([load().name, os.environ['THESEUS_NET_PLUGIN_NEXT'] in open('/proc/self/maps').read()])"
+    assert ask(library, site | {"LD_PRELOAD": library, "NCCL_NET": "Theseus"}, line) == (["Theseus", False], [])
+    source = "long malloc_usable_size() { return 0; }"
+    subprocess.run(["cc", "-shared", "-xc", "-", "-o", tmp_path / "malloc.so"], input=source, text=True, check=True)
+    found, [warning] = ask(library, site | {"LD_PRELOAD": f"{library}:{tmp_path}/malloc.so"}, line)
+    assert (found, "its own malloc" in warning) == (["Theseus", False], True)
+
+
+def test_the_sites_devices_are_the_same_after_a_reload(library: str, site: dict) -> None:
+    life = "def life(p): return [p.devices(), p.fuse([0, 1]), p.fuse([2, 3]), p.devices(), p.finalize()][:4]"
+    found, _ = ask(library, site | {"SITE_FUSES": "1"}, life, "print([life(load()), life(load())])")
+    assert found == [[4, 4, 5, 6]] * 2
+
+
+@pytest.mark.parametrize("settings", [{}, {"SITE_OFFLOAD": "1"}], ids=["wrapped", "alone"])
+def test_the_site_gets_the_programs_traffic_class(library: str, site: dict, settings: dict) -> None:
+    line = "print([Plugin(sys.argv[1], 12, n) and site('class')[0] for n in (0x41234560, 0x41234500, 0, 300, -1)])"
+    assert ask(library, site | settings, "from site_plugin.cases import site", line)[0] == [0x60, -1, 0, 300, -1]
+
+
+def test_the_wrapper_warns_of_lost_tags(library: str, site: dict) -> None:
+    send, tag = (
+        "with connection(load()) as ends: transfer(*ends, [9, 9])",
+        "c.CDLL(sys.argv[1])._ZN7theseus11use_coflowsEv()",
+    )
+    _, lines = ask(library, site, send, "print('tagged', file=sys.stderr)", tag, send, NAME)
+    assert ["Hermod's tags" in line for line in lines] == [False, True]
+
+
 def test_our_transport_runs_if_the_sites_is_unwanted_or_has_no_network(library: str, site: dict) -> None:
     idle = {name: value for name, value in site.items() if name != "SITE_NICS"}
-    for settings, words in ((site | {"NCCL_NET": "Theseus"}, "replaces"), (idle, "finds no network")):
+    for settings, words in ((site | {"NCCL_NET": "Theseus"}, "replaces"), (idle | LATER_RANK, "finds no network")):
         name, [warning] = ask(library, settings, "with connection(load()) as ends: transfer(*ends, [100])", NAME)
         assert (name, words in warning) == ("Theseus", True)
 
@@ -206,7 +240,7 @@ def test_a_plugin_of_another_version_runs_alone(library: str, tmp_path: Path) ->
 
 def test_a_plugin_with_device_offload_runs_alone(library: str, site: dict) -> None:
     both = [library, site["THESEUS_NET_PLUGIN_NEXT"]]
-    line = f"print([c.string_at(address('ncclNetPlugin_v12', each), 22 * 8) for each in {both}])"
+    line = f"print([c.string_at(address('ncclNetPlugin_v12', each) + 2 * 8, 20 * 8) for each in {both}])"
     (ours, theirs), [warning] = ask(library, site | {"SITE_OFFLOAD": "1"}, "load().pair()", line)
     assert (ours, "device offload" in warning) == (theirs, True)
 
@@ -230,6 +264,7 @@ def test_a_healthy_wrapper_forwards(library: str, site: dict, tmp_path: Path, ve
     [
         "dead",
         "lost_acknowledgement",
+        "lost_pieces",
         *(pytest.param(each, marks=pytest.mark.realtime) for each in ("slow", "lanes_die")),
     ],
 )
@@ -238,8 +273,13 @@ def test_the_wrapper_heals(library: str, site: dict, case: str, memory: dict) ->
 
 
 @pytest.mark.realtime
-def test_the_wrapper_closes_without_harm_to_other_devices(library: str, site: dict) -> None:
-    wrapped(library, site | {"SITE_GPUS": "1"}, "closed_during_a_detour")
+@pytest.mark.parametrize("case", ["closed_during_a_detour", "no_loopback"])
+def test_the_wrapper_closes_without_harm_to_other_devices(library: str, site: dict, case: str) -> None:
+    wrapped(library, site | {"SITE_GPUS": "1"}, case)
+
+
+def test_a_slow_call_of_the_sites_plugin_stops_no_other_connection(library: str, site: dict) -> None:
+    wrapped(library, site, "blocked_call")
 
 
 def test_the_wrapper_waits_for_late_ranks(library: str, site: dict) -> None:

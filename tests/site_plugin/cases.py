@@ -13,6 +13,7 @@ import random
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any
@@ -22,7 +23,7 @@ from abi.net_cases import fails
 from benchmarks.verbs import net_harness as net
 from benchmarks.verbs.net_harness import End, Plugin, transfer, until
 
-UP, SILENT, FAILING, DEAD_CARD, DEAF = range(5)
+UP, SILENT, FAILING, DEAD_CARD, DEAF, LOSSY, NO_LOOPBACK = range(7)
 MESSAGE = 128 << 10
 MIXED = [0, 1, MESSAGE, 127, 0, MESSAGE - 1, 40_001, 4096]
 ON_GPUS = "SITE_GPUS" in os.environ
@@ -180,6 +181,38 @@ def lanes_die(plugin: Plugin) -> None:
         until(lambda: shares(sender, receiver)[0] < 0.5 or None)
         site("link")[1:] = [SILENT, FAILING, SILENT]
         until_direct(sender, receiver)
+
+
+def lost_pieces(plugin: Plugin) -> None:
+    """Pieces are resent although their sends have completed."""
+    with connection(plugin) as (sender, receiver):
+        site("link")[:] = [FAILING, UP, UP, UP]
+        until(lambda: min(shares(sender, receiver)[1:]) > 0 or None)
+        site("link")[1:3] = [LOSSY] * 2
+        transfer(sender, receiver, MIXED * 4)
+
+
+def no_loopback(plugin: Plugin) -> None:
+    """A slow device that cannot send to itself has none of its requests cancelled."""
+    with connection(plugin) as (sender, receiver):
+        site("ns_per_byte")[0], site("link")[1] = 200, NO_LOOPBACK
+        until(lambda: shares(sender, receiver)[2] > 0 or None)
+        assert (shares(sender, receiver)[0], site("cancelled")[0]) == (1, 0)
+
+
+def blocked_call(plugin: Plugin) -> None:
+    """A frame for an end that is inside the site's plugin does not hold up the process's other connections."""
+    with connection(plugin) as (sender, receiver), ThreadPoolExecutor() as pool:
+        plugin.irecv(receiver.end, c.addressof(receiver.buffer), 100, receiver.region)
+        site("blocks")[0] = 1
+        try:
+            pool.submit(plugin.register, receiver.end, sender.buffer)
+            until(lambda: site("blocks")[0] == 2 or None)
+            with fails(net.INVALID_USAGE, "isend"):
+                until(partial(sender.send, iter([101])))
+            plugin.pair(2, 3)
+        finally:
+            site("blocks")[0] = 0
 
 
 def dead(plugin: Plugin) -> None:

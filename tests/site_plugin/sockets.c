@@ -17,11 +17,13 @@
 
 enum { kDevices = 8, kGrouped = 8, kRequests = 256, kGpu = 2, kSystemError = 2, kInvalidUsage = 5, kRemoteError = 6 };
 // Only a dead card also stops a device's connections to itself. A deaf device gets no acknowledgements.
-enum { kUp, kSilent, kFailing, kDeadCard, kDeaf };
+// A lossy device completes its sends and drops them.
+enum { kUp, kSilent, kFailing, kDeadCard, kDeaf, kLossy, kNoLoopback };
 
 // Tests read and set these. The arrays are by the sender's device.
 int64_t site_link[kDevices], site_ns_per_byte[kDevices], site_bytes[kDevices];
-int64_t site_completes_early, site_source, site_destination, site_flushes;
+int64_t site_completes_early, site_source, site_destination, site_flushes, site_class;
+_Atomic int64_t site_blocks;  // 1: the next registration makes it 2, and waits until it is 0
 _Atomic int64_t site_objects, site_cancelled;
 // By device: the only GPU memory that it may register, and where this plugin can access that.
 int64_t site_gpu[kDevices], site_gpu_alias[kDevices];
@@ -90,7 +92,7 @@ typedef struct {
 static char* names[kDevices];
 static struct sockaddr_in addresses[kDevices];
 static int64_t free_at_ns[kDevices];
-static int count;
+static int count, fused[kDevices][3];
 
 static void* make(size_t bytes) {
   ++site_objects;
@@ -121,12 +123,19 @@ static int properties(int device, Properties* out) {
 #if VERSION > 8
   out->part_count = 1;
   out->parts[0] = device;
+  if (fused[device][0] > 0) memcpy(out->parts, fused[device] + 1, (out->part_count = 2) * sizeof(int));
   out->longest[0] = out->longest[1] = 1 << 30;
 #endif
 #if VERSION > 10
   out->batched = 1;
   out->rail = out->plane = -1;
 #endif
+  return 0;
+}
+
+static int fuse_two(int* device, int* count_and_parts) {
+  memcpy(fused[count], count_and_parts, sizeof fused[count]);
+  *device = count++;
   return 0;
 }
 
@@ -185,6 +194,9 @@ static int accept_from(End* listener, End** out) {
 
 static int add_region(End* end, char* data, size_t bytes, int kind, Region** out) {
   assert(kind != kGpu || (int64_t)data == site_gpu[end->device]);
+  if (site_blocks == 1) {
+    for (site_blocks = 2; site_blocks != 0;) usleep(1000);
+  }
   *out = make(sizeof **out);
   **out = (Region){end, data, bytes, kind == kGpu ? site_gpu_alias[end->device] - site_gpu[end->device] : 0};
   ++end->regions;
@@ -229,7 +241,8 @@ static int is_due(End* end, int bytes) {
 static void advance_sender(End* end) {
   const int64_t link = end->to_itself && site_link[end->device] != kDeadCard ? kUp : site_link[end->device];
   if (link == kFailing || link == kDeadCard) end->error = kRemoteError;
-  if (link == kSilent || end->error != 0) return;
+  if (end->to_itself && site_link[end->device] == kNoLoopback) end->error = kRemoteError;
+  if (link == kSilent || link == kLossy || end->error != 0) return;
   for (; end->moved < end->posted; ++end->moved, end->bytes = 0) {
     Request* const next = &end->requests[end->moved % kRequests];
     if (!is_due(end, next->header[1]) || !move(end, 1, next->header, 0, sizeof next->header, &end->bytes)) break;
@@ -271,6 +284,10 @@ static Request* add_request(End* end, int messages) {
 static int post_send(End* end, char* data, Size bytes, int tag, Region* region, PROFILER Request** out) {
   assert(end->sends);
   *out = NULL;
+  if (site_link[end->device] == kLossy && !end->to_itself) {
+    *out = add_request(end, 0);
+    return 0;
+  }
   advance_sender(end);
   if (end->error != 0 || end->matched == end->offered) return end->error;
   const Offer* const offer = &end->offers[end->matched % kRequests];
@@ -327,16 +344,18 @@ static int finalize(void* context) {
 
 #define JOIN(a, b) a##b
 #define NAMED(kind, version) JOIN(kind##_v, version)
-static int init(void** context);
+static int init(void** context, uint64_t communicator, int* config);
 void* NAMED(ncclNetPlugin, VERSION)[22] = {"Sockets", init};
 
 // It fills in its table only now, and through the exported symbol, as plugins with several transports do.
-static int init(void** context) {
+static int init(void** context, uint64_t communicator, int* config) {
   void* const functions[] = {devices,       properties, listen_at,    connect_to, accept_from, add_region, NULL,
                              remove_region, post_send,  post_receive, flush,      test,        close_end,  close_end,
                              close_end,     NULL,       NULL,         NULL,       finalize};
   memcpy(&NAMED(ncclNetPlugin, VERSION)[2], functions, sizeof functions);
+  if (getenv("SITE_FUSES") != NULL) NAMED(ncclNetPlugin, VERSION)[19] = fuse_two;
   if (VERSION >= 11) *context = names;
+  if (VERSION >= 11) site_class = *config;
   struct ifaddrs* all = NULL;
   if (count > 0) return 0;
   if (getenv("SITE_NICS") == NULL || getifaddrs(&all) != 0) return kSystemError;

@@ -129,10 +129,12 @@ def drop_in_settings(environment: Mapping[str, str], job: str | None) -> dict[st
 def plugin_settings(environment: Mapping[str, str], job: str | None) -> dict[str, str]:
     """Returns the variables that make the real NCCL load the net plugin, which wraps the user's.
 
-    It is preloaded only for an NCCL that takes no path, because its symbols then hide those of other plugins.
+    Every NCCL finds it if it is preloaded, but its symbols then hide those of other plugins. So it is named by its path
+    if NCCL is known to take one, and another plugin may run.
     """
     library = find_library(NET_PLUGIN)
-    if (found := real_nccl()) is not None and found[1] < _FIRST_NCCL_WITH_PATHS:
+    runs_alone = environment.get("NCCL_NET", "").lower() == "theseus"
+    if runs_alone or (found := real_nccl()) is None or found[1] < _FIRST_NCCL_WITH_PATHS:
         changes = settings_for(environment, library, job) | {"NCCL_NET_PLUGIN": "theseus"}
     else:
         changes = job_settings(environment, job) | {"NCCL_NET_PLUGIN": str(library)}

@@ -4,7 +4,6 @@
 #include <unistd.h>
 
 #include <set>
-#include <thread>
 
 #include "base/env.h"
 #include "base/hash.h"
@@ -41,33 +40,25 @@ WrappedEnd::WrappedEnd(std::shared_ptr<Control> control, const Access& access, s
 
 Status WrappedEnd::open() {
   control_->listen([weak = weak_from_this()](const std::optional<Frame>& frame) {
-    if (const auto self = weak.lock(); self != nullptr && frame.has_value()) self->hear(*frame);
+    if (const auto self = weak.lock()) self->lock_.deliver(frame);
   });
   return {};
 }
 
-void WrappedEnd::hear(const Frame& frame) {
-  watch_thread_waits_ = true;
-  const std::lock_guard lock(mutex_);
-  watch_thread_waits_ = false;
-  if (!failure_.ok()) return;
-  WireReader in(frame.payload);
-  if (frame.type == kFailure) {
-    failure_ = failure(Status::remote("at the other end, " + frame.payload));
-  } else if (!take(frame.type, in) || !in.ok()) {
+void WrappedEnd::hear(const std::optional<Frame>& frame) {
+  other_has_left_ = !frame.has_value();
+  if (!frame.has_value() || !failure_.ok()) return;
+  WireReader in(frame->payload);
+  if (frame->type == kFailure) {
+    failure_ = failure(Status::remote("at the other end, " + frame->payload));
+  } else if (!take(frame->type, in) || !in.ok()) {
     fail(malformed());
   }
 }
 
-std::unique_lock<std::mutex> WrappedEnd::enter() {
-  while (watch_thread_waits_) std::this_thread::yield();
-  return std::unique_lock(mutex_);
-}
-
 void WrappedEnd::close() {
-  std::unique_lock lock = enter();
+  const auto lock = enter();
   failure_ = Status::usage("the connection is closed");
-  lock.unlock();  // the plugin may take long to close, and the watch thread now touches nothing
   for (size_t lane = 0; lane < kMaxPaths; ++lane) {
     if (Link::discard(std::move(link_of_lane(lane)))) std::ignore = pinned_.release();
   }
@@ -88,7 +79,7 @@ void WrappedEnd::check_own_link() {
   if (own_ == nullptr || own_->status().ok()) return;
   const Code code = own_->status().code();
   const bool is_of_network = code == Code::SystemError || code == Code::RemoteError || code == Code::Timeout;
-  if (!is_of_network || nics_.size() == 1 || control_->other_has_left()) fail(own_->status());
+  if (!is_of_network || nics_.size() == 1 || other_has_left_) fail(own_->status());
 }
 
 NicId WrappedEnd::id_of(size_t path) const {
@@ -180,7 +171,8 @@ void WrappedEnd::advance_loopback() {
   warn_process_once(line);
   loopback_.reset();
   loopback_works_ = false;
-  loopback_retry_ns_ = now_ns() + patience_ns_;
+  loopback_retry_ns_ = now_ns() + loopback_pause_ns_;
+  loopback_pause_ns_ *= 2;
 }
 
 bool WrappedEnd::pin(size_t paths) {

@@ -1,11 +1,11 @@
 // What both ends of a wrapped connection have: the own link, NCCL's regions, and the means to reach them.
 #pragma once
 
-#include <atomic>
 #include <list>
 #include <mutex>
 
 #include "net_plugin/pinned_buffer.h"
+#include "net_plugin/site/frame_lock.h"
 #include "net_plugin/site/link.h"
 #include "net_plugin/site/protocol.h"
 
@@ -24,14 +24,13 @@ class WrappedEnd : public End, public std::enable_shared_from_this<WrappedEnd> {
   void deregister_memory(void* region) override;
 
  protected:
-  // On the watch thread, with the lock. False if the frame is malformed.
+  // With the lock. It must not call the site's plugin. False if the frame is malformed.
   virtual bool take(uint32_t kind, WireReader& in) = 0;
   virtual std::unique_ptr<Link>& link_of_lane(size_t lane) = 0;
   // Whether an open request has a buffer in this region.
   virtual bool uses(const void* region) const = 0;
 
-  // For NCCL's threads, which call without a pause and would starve the watch thread.
-  std::unique_lock<std::mutex> enter();
+  std::unique_lock<FrameLock> enter() { return std::unique_lock(lock_); }
   // Also tells the other end.
   void fail(const Status& why);
   // Fails if the own link has an error that no other path can mend.
@@ -57,16 +56,16 @@ class WrappedEnd : public End, public std::enable_shared_from_this<WrappedEnd> {
   const uint64_t stall_ns_;     // after which a link that should move is suspected
   const uint64_t patience_ns_;  // after which a connection that cannot be healed fails
   Status failure_;
+  bool other_has_left_ = false;  // and all its frames are taken
   std::unique_ptr<Link> own_;
   size_t slot_bytes_ = 0;  // 0: nothing is pinned
 
  private:
-  void hear(const Frame& frame);
+  void hear(const std::optional<Frame>& frame);
   void forget(const Memory& memory);
   void release(const Memory& memory);
 
-  std::mutex mutex_;
-  std::atomic<bool> watch_thread_waits_{false};
+  FrameLock lock_{[this](const std::optional<Frame>& frame) { hear(frame); }};
   std::list<Memory> regions_;
   const PinnedBuffer::Claim claim_;
   std::unique_ptr<PinnedBuffer> pinned_;
@@ -74,6 +73,7 @@ class WrappedEnd : public End, public std::enable_shared_from_this<WrappedEnd> {
   std::unique_ptr<Loopback> loopback_;
   bool loopback_works_ = false;
   uint64_t loopback_retry_ns_ = 0;
+  uint64_t loopback_pause_ns_ = patience_ns_;  // it doubles, because each attempt may leave a link open
 };
 
 }  // namespace theseus::nccl_net::site

@@ -137,6 +137,16 @@ bool Link::test(void*& request, int* sizes) {
   return true;
 }
 
+Loopback::Loopback(const Access& access, const Nic& nic)
+    : in_(std::make_unique<Link>(access, nic, "", /*greets=*/true)),
+      out_(std::make_unique<Link>(access, nic, in_->handle(), /*greets=*/true)) {}
+
+// An open greeting may stay. An open copy must be cancelled, because it accesses NCCL's buffer.
+Loopback::~Loopback() {
+  if (!out_->ready()) Link::discard(std::move(out_));
+  if (!in_->ready()) Link::discard(std::move(in_));
+}
+
 uint64_t Loopback::copy(const Buffer& to, const Buffer& from) {
   copies_.push_back({Half{to}, Half{from}});
   return copied_ + copies_.size();
@@ -144,11 +154,11 @@ uint64_t Loopback::copy(const Buffer& to, const Buffer& from) {
 
 void Loopback::advance() {
   if (!status().ok()) return;
-  out_.establish();
-  in_.establish();
+  out_->establish();
+  in_->establish();
   if (!ready()) return;
   for (size_t side = 0; side < 2; ++side) {
-    Link& link = side == 0 ? in_ : out_;
+    Link& link = side == 0 ? *in_ : *out_;
     bool is_oldest = true;
     for (size_t index = 0; index < std::min(copies_.size(), kCopiesAtOnce); ++index) {
       Half& half = copies_[index][side];

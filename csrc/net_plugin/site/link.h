@@ -21,7 +21,7 @@ class Link {
   Link(const Link&) = delete;
   Link& operator=(const Link&) = delete;
 
-  // For a lane, whose device is healthy. If a connection closes with open requests, the plugin for EFA ends all others
+  // For a link whose device still works. If a connection closes with open requests, the plugin for EFA ends all others
   // of that device. So such a link stays open for good. True if its buffers must then stay too.
   static bool discard(std::unique_ptr<Link> link);
 
@@ -68,17 +68,20 @@ class Link {
 // the kernel that waits for the data.
 class Loopback {
  public:
-  Loopback(const Access& access, const Nic& nic) : in_(access, nic, {}, true), out_(access, nic, in_.handle(), true) {}
+  Loopback(const Access& access, const Nic& nic);
+  ~Loopback();
+  Loopback(const Loopback&) = delete;
+  Loopback& operator=(const Loopback&) = delete;
 
   void advance();
-  bool ready() const { return in_.ready() && out_.ready(); }
-  const Status& status() const { return in_.status().ok() ? out_.status() : in_.status(); }
+  bool ready() const { return in_->ready() && out_->ready(); }
+  const Status& status() const { return in_->status().ok() ? out_->status() : in_->status(); }
   // Returns a ticket, which is not 0.
   uint64_t copy(const Buffer& to, const Buffer& from);
   bool has_copied(uint64_t ticket) const { return ticket <= copied_; }
   bool busy() const { return !copies_.empty(); }
-  Link& in() { return in_; }
-  Link& out() { return out_; }
+  Link& in() { return *in_; }
+  Link& out() { return *out_; }
 
  private:
   struct Half {
@@ -87,8 +90,8 @@ class Loopback {
     bool done = false;
   };
 
-  Link in_;
-  Link out_;
+  std::unique_ptr<Link> in_;
+  std::unique_ptr<Link> out_;
   std::deque<std::array<Half, 2>> copies_;  // the receive and the send
   uint64_t copied_ = 0;
 };

@@ -17,6 +17,27 @@ std::string Plugin::obstacle() const {
   return "";
 }
 
+Code Plugin::count_shown(int* count) const {
+  const Code code = count_devices(count);
+  if (code == Code::Success) *count = std::min(*count, shown_.load());
+  return code;
+}
+
+// NCCL fuses in the same order after each load.
+Code Plugin::fuse(int* device, int* count_and_parts) const {
+  if (int count = 0; count_devices(&count) == Code::Success && shown_ < count) {
+    const Result<Nic> next = describe(shown_);
+    const std::span parts(count_and_parts + 1, static_cast<size_t>(std::max(*count_and_parts, 0)));
+    if (next.ok() && std::ranges::equal(next->parts, parts)) {
+      *device = shown_++;
+      return Code::Success;
+    }
+  }
+  const Code code = later->fuse_devices(device, count_and_parts);
+  if (code == Code::Success) shown_ = INT_MAX;
+  return code;
+}
+
 // Rates are compared, so a fused device has only other fused ones beside it.
 Result<std::vector<Nic>> Plugin::nics_from(int device) const {
   const Result<Nic> own = describe(device);

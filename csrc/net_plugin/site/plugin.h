@@ -2,6 +2,8 @@
 #pragma once
 
 #include <algorithm>
+#include <atomic>
+#include <climits>
 #include <functional>
 #include <string>
 #include <vector>
@@ -34,6 +36,7 @@ struct Plugin {
   // The table is initialised, and outlives this.
   template <class Table>
   explicit Plugin(const Table& table) : name(table.name), count_devices(table.count_devices) {
+    count_devices(&physical_);
     describe = [&table](int device) { return nic_of(table.properties, device); };
     if constexpr (requires { table.data_path; }) {
       set_up = table.data_path.set_up;
@@ -64,6 +67,12 @@ struct Plugin {
   // This device, and then those that can stand in for it: at most kMaxPaths.
   Result<std::vector<Nic>> nics_from(int device) const;
 
+  // NCCL takes all devices of a plugin that it has just loaded for physical ones, but the site's library stays loaded.
+  // So the fused devices of an earlier load are hidden until NCCL asks for them again.
+  void hide_fused() const { shown_ = physical_; }
+  Code count_shown(int* count) const;
+  Code fuse(int* device, int* count_and_parts) const;
+
   std::string name;
   Code (*count_devices)(int* count);
   std::function<Result<Nic>(int device)> describe;
@@ -92,6 +101,9 @@ struct Plugin {
     }
     return nic;
   }
+
+  int physical_ = 0;
+  mutable std::atomic<int> shown_{INT_MAX};
 };
 
 }  // namespace theseus::nccl_net::site

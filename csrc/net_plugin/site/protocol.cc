@@ -6,6 +6,7 @@ std::string Report::encode() const {
   WireWriter out;
   out.number(attempt).number(switches).number(calls);
   for (const bool flag : {own_open, own_failed, reaches_memory, shares_keys}) out.number(static_cast<uint8_t>(flag));
+  for (const uint64_t count : pieces) out.number(count);
   for (const auto& [tag, counts] : tags) {
     out.number(tag).number(counts.posted).number(counts.arrived).number(counts.due).number(counts.off_own);
   }
@@ -21,6 +22,7 @@ Report Report::decode(WireReader& in) {
                 in.flag(),
                 in.flag(),
                 {}};
+  for (uint64_t& count : report.pieces) count = in.number<uint64_t>();
   while (in.ok() && in.left() > 0) {
     Counts& counts = report.tags[in.number<int>()];
     counts = {in.number<uint64_t>(), in.number<uint64_t>(), in.number<uint64_t>(), in.number<uint64_t>()};

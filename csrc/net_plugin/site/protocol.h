@@ -9,6 +9,7 @@
 // The site's plugin is called only inside NCCL's calls. The watch thread only notes and answers frames.
 #pragma once
 
+#include <array>
 #include <map>
 #include <string>
 
@@ -71,6 +72,7 @@ struct Report {
   bool reaches_memory = false;  // it can place pieces
   bool shares_keys = false;     // closing the own link may leave its buffers writable
   std::map<int, Counts> tags;
+  std::array<uint64_t, kMaxPaths> pieces = {};  // that each open lane has received
 };
 
 }  // namespace theseus::nccl_net::site

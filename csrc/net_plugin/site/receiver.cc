@@ -2,20 +2,9 @@
 
 #include <cstring>
 
+#include "net_plugin/copy_lines.h"
+
 namespace theseus::nccl_net::site {
-namespace {
-
-// Under LL and LL128 a GPU polls the buffer for flags in each word, or at the end of each line.
-void store_in_order(uint8_t* to, const uint8_t* from, size_t bytes) {
-  constexpr size_t kWord = sizeof(uint64_t);
-  for (; bytes >= kWord; to += kWord, from += kWord, bytes -= kWord) {
-    std::atomic_thread_fence(std::memory_order_release);
-    std::memcpy(to, from, kWord);
-  }
-  std::copy_n(from, bytes, to);
-}
-
-}  // namespace
 
 // Parts overlap when they are resent.
 void Receiver::Arrival::add(size_t from, size_t to) {
@@ -98,6 +87,7 @@ void Receiver::send_report() {
   }
   state_.reaches_memory = reaches_memory();
   state_.shares_keys = shares_keys();
+  std::ranges::transform(lanes_, state_.pieces.begin(), &Lane::received);
   control_->send(kReport, state_.encode());
   has_news_ = false;
 }
@@ -174,7 +164,7 @@ bool Receiver::is_received(Operation& receive) {
   test_own(receive);
   for (size_t index = 0; index < receive.arrivals.size(); ++index) {
     if (receive.has_arrived(index)) continue;
-    if (receive.arrivals[index].divided && control_->other_has_left()) fail(sender_has_left());
+    if (receive.arrivals[index].divided && other_has_left_) fail(sender_has_left());
     return false;
   }
   return true;
@@ -295,7 +285,7 @@ void Receiver::place(size_t index, size_t bytes) {
         lane.slots[lane.received % kLaneSlots] = {nullptr, &arrival,
                                                   loopback().copy({to, bytes, 0, buffer.region}, from)};
       } else {
-        store_in_order(to, static_cast<const uint8_t*>(from.data), bytes);
+        copy_lines(to, static_cast<const uint8_t*>(from.data), bytes);
       }
       arrival.bytes = label.message_bytes;
       arrival.add(label.offset, label.offset + bytes);

@@ -3,6 +3,7 @@
 
 #include "net_plugin/host_records.h"
 #include "net_plugin/paths.h"
+#include "net_plugin/unserved.h"
 
 namespace theseus::nccl_net::site {
 
@@ -13,7 +14,7 @@ Result<bool> Sender::establish() {
   }
   if (own_ == nullptr || !own_->establish()) {
     if (own_ != nullptr && !own_->status().ok()) fail(own_->status());
-    if (own_ == nullptr && control_->other_has_left()) fail(receiver_has_left());
+    if (own_ == nullptr && other_has_left_) fail(receiver_has_left());
     THESEUS_TRY(failure_);
     return false;
   }
@@ -53,6 +54,7 @@ bool Sender::uses(const void* region) const {
 }
 
 Result<Request*> Sender::post(std::span<const Buffer> buffers) {
+  warn_of_lost_priorities(access_.plugin->name);
   const auto lock = enter();
   if (failure_.ok()) advance();
   THESEUS_TRY(failure_);
@@ -62,7 +64,7 @@ Result<Request*> Sender::post(std::span<const Buffer> buffers) {
   stream.refused = !start(send);
   if (stream.refused) {
     if (!reopens_) check_own_link();
-    if ((divides_ || !is_agreed()) && control_->other_has_left()) fail(receiver_has_left());
+    if ((divides_ || !is_agreed()) && other_has_left_) fail(receiver_has_left());
     THESEUS_TRY(failure_);
     return nullptr;
   }
@@ -110,7 +112,7 @@ Result<bool> Sender::test(Request& request, int* sizes) {
   if (failure_.ok() && !is_done()) advance();
   if (!is_done()) {
     if (!reopens_) check_own_link();
-    if (!has_arrived() && control_->other_has_left()) fail(receiver_has_left());
+    if (!has_arrived() && other_has_left_) fail(receiver_has_left());
     THESEUS_TRY(failure_);
     return false;
   }
@@ -122,8 +124,17 @@ Result<bool> Sender::test(Request& request, int* sizes) {
   return true;
 }
 
+// A link opens only inside NCCL's calls, so a pause between them does not count against its first attempt.
+void Sender::read_clock() {
+  const uint64_t before_ns = std::exchange(now_ns_, now_ns());
+  if (now_ns_ - before_ns < stall_ns_ / kReportsOfStall) return;
+  for (Dialling& dialling : dialling_) {
+    if (dialling.failures == 1) dialling.again_at_ns += now_ns_ - before_ns;
+  }
+}
+
 void Sender::advance() {
-  now_ns_ = now_ns();
+  read_clock();
   const bool was_busy = any_send([](const Send&) { return true; });
   const bool was_active = detours_->active();
   PathSet loaded = 0;

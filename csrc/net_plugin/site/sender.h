@@ -15,6 +15,7 @@ class Sender final : public WrappedEnd {
 
  private:
   static constexpr size_t kNoLane = kMaxPaths;
+  static constexpr int kReportsOfStall = 4;
 
   // Bytes of a message that go in pieces.
   struct Part {
@@ -63,6 +64,7 @@ class Sender final : public WrappedEnd {
     uint64_t done = 0;
     uint64_t end = 0;  // not 0: it is closing
     uint64_t moved_at_ns = 0;
+    int stalls = 0;  // reports in a row that lack a piece whose send is done
   };
 
   // sender.cc
@@ -76,6 +78,7 @@ class Sender final : public WrappedEnd {
   }
   bool start(Send& send);
   void count_posted(size_t path, size_t bytes);
+  void read_clock();
   void advance();
   void set_division(bool divides);
   template <class Test>

@@ -7,7 +7,6 @@
 namespace theseus::nccl_net::site {
 namespace {
 
-constexpr int kReportsOfStall = 4;
 constexpr const char* kLostMessage =
     "the plugin has completed a send that is not known to have arrived, and NCCL may have reused its buffer";
 
@@ -17,6 +16,11 @@ void Sender::take_report(Report report) {
   const bool is_called = report.calls != report_.calls;
   const auto has_moved = [this](const auto& each) { return each.second.arrived > report_.of(each.first).arrived; };
   if (std::ranges::any_of(report.tags, has_moved)) stalls_ = 0;
+  for (size_t index = 0; index < paths_; ++index) {
+    Lane& lane = lanes_[index];
+    if (has_asked_ && is_called) ++lane.stalls;
+    if (report.pieces[index] >= lane.done || report.pieces[index] > report_.pieces[index]) lane.stalls = 0;
+  }
   report_ = std::move(report);
   if (std::exchange(has_asked_, false)) {
     // If only the acknowledgement is lost, the receiver has nothing to be called for.

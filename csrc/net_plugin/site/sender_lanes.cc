@@ -56,7 +56,7 @@ void Sender::open_lane(size_t index, bool is_wanted) {
     if (!is_wanted && lane.end == 0) lane.end = lane.staged + kLaneSlots;
     while (lane.staged < lane.end && lane.has_room()) stage(index, {Label::Use::Last}, 0);
     // A lane that stands still keeps its slots, so its pieces can be resent without closing it.
-    const bool stands = now_ns_ > lane.moved_at_ns + stall_ns_;
+    const bool stands = now_ns_ > lane.moved_at_ns + stall_ns_ || lane.stalls >= kReportsOfStall;
     troubled_ = (troubled_ & ~only_path(index)) | (stands ? only_path(index) : 0);
     usable_ = (usable_ & ~only_path(index)) | (stands || lane.end != 0 ? 0 : only_path(index));
   } else if (lane.staged == 0 && now_ns_ >= dialling.again_at_ns) {

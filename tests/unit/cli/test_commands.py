@@ -14,7 +14,7 @@ import pytest
 import theseus_py
 from theseus_py.cli import main
 from theseus_py.cli.names import collective_of
-from theseus_py.cli.run import settings_for, shell_line
+from theseus_py.cli.run import plugin_settings, settings_for, shell_line
 from theseus_py.perf.launcher import JsonFile
 
 
@@ -155,11 +155,25 @@ def test_run_lets_nccl_find_the_net_plugin(flag: str, monkeypatch: pytest.Monkey
     """The user's plugin is passed on. Only without the flag is NCCL itself replaced."""
     monkeypatch.setenv("NCCL_NET_PLUGIN", "another" if flag else "theseus")
     code = (
-        'import ctypes, os; ctypes.CDLL(os.environ["NCCL_NET_PLUGIN"]).ncclNetPlugin_v8;'
+        'import ctypes, os; name = os.environ["NCCL_NET_PLUGIN"];'
+        'ctypes.CDLL(name if "/" in name else f"libnccl-net-{name}.so").ncclNetPlugin_v8;'
         'print(hasattr(ctypes.CDLL(None), "ncclGetVersion"), *map(os.getenv, ["THESEUS_NET_PLUGIN_NEXT", "NCCL_NET"]))'
     )
     done = theseus(f"run {flag} -- {sys.executable} -c '{code}'")
     assert done.stdout.strip() == ("False another None" if flag else "True None None"), done.stderr
+
+
+@pytest.mark.usefixtures("native")
+@pytest.mark.parametrize(
+    ("version", "network", "preloads"),
+    [(None, "", True), ((2, 20, 5), "", True), ((2, 21, 5), "", False), ((2, 21, 5), "Theseus", True)],
+)
+def test_run_preloads_the_net_plugin_if_nccl_may_take_no_path(
+    version: tuple | None, network: str, preloads: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("theseus_py.cli.run.real_nccl", lambda: version and ("libnccl.so.2", version))
+    changes = plugin_settings({"NCCL_NET": network}, "job")
+    assert ("LD_PRELOAD" in changes, changes["NCCL_NET_PLUGIN"] == "theseus") == (preloads, preloads)
 
 
 @pytest.mark.usefixtures("native")
