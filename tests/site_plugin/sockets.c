@@ -281,10 +281,12 @@ static Request* add_request(End* end, int messages) {
   return request;
 }
 
+static int is_lossy(const End* end) { return site_link[end->device] == kLossy && !end->to_itself; }
+
 static int post_send(End* end, char* data, Size bytes, int tag, Region* region, PROFILER Request** out) {
   assert(end->sends);
   *out = NULL;
-  if (site_link[end->device] == kLossy && !end->to_itself) {
+  if (is_lossy(end)) {
     *out = add_request(end, 0);
     return 0;
   }
@@ -330,7 +332,7 @@ static int test(Request* request, int* done, int* sizes) {
   End* const end = request->end;
   assert(end != NULL);
   end->sends ? advance_sender(end) : advance_receiver(end);
-  *done = request->missing == 0 || (end->sends && site_completes_early);
+  *done = request->missing == 0 || (end->sends && (site_completes_early || is_lossy(end)));
   if (!*done) return end->error;
   if (sizes != NULL) memcpy(sizes, request->offer.sizes, request->offer.count * sizeof(int));
   request->end = NULL;
