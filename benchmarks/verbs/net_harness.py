@@ -86,7 +86,7 @@ class Plugin:
         if isinstance(library, str):
             library = c.addressof(c.c_char.in_dll(c.CDLL(library), f"ncclNetPlugin_v{version}"))
         table = (c.c_void_p * (1 + len(names))).from_address(library)
-        self.functions = {"init": c.CFUNCTYPE(c.c_int)(table[1])}
+        self.functions = {"init": c.CFUNCTYPE(c.c_int)(table[1] or 0)}
         self._logger = _LOGGER(self._log)
         self._config = c.c_int(traffic_class)
         self._handles: dict[bytes, Any] = {}  # a transport may keep the state of connect in them

@@ -27,7 +27,7 @@ MESSAGES, MESSAGE_BYTES = 128, 32 << 10
 DEPTHS = (1, 8)  # messages in flight
 # Callgrind misses the entry of a function that ctypes calls. So it counts all of ffi_call, and the same calls to
 # an empty function are subtracted. It ends a profile at each getsid.
-_DELIVERY = "Device::deliver_all("
+_DELIVERY = "Hardware::deliver_all("
 _FLAGS = ["--toggle-collect=ffi_call", "--dump-before=getsid", "--compress-strings=no", "--compress-pos=no"]
 
 

@@ -161,6 +161,7 @@ class Detours {
   void close_windows(uint64_t now);
   void close_window(size_t index, uint64_t now);
   double reference_for(size_t index, uint64_t now, bool only_loaded) const;
+  void publish(size_t index, bool was_slow, uint64_t now);
   bool keeps_up(size_t index) const;
   void retry_unused_spares(uint64_t now);
   void consider_probe(uint64_t now);

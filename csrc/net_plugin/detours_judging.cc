@@ -84,7 +84,10 @@ void Detours::set_troubled(PathSet paths, uint64_t now) {
 
 void Detours::judge(uint64_t now) {
   review_at_ns_ = now + timing_.window_ns / 4;
-  if (paths_.size() == 1) return;
+  const auto has_news = [](const Path& path) {
+    return path.window.deliveries >= kWindowDeliveries || path.verdicts_seen != path.shared.path->verdicts;
+  };
+  if (paths_.size() == 1 || (wanted_ == only_path(0) && !has_news(paths_[0]))) return;
   const PathSet was_slow = slow_own();
   for_paths(wanted_, [&](size_t path) { adopt_verdict(path, now); });
   close_windows(now);
@@ -176,15 +179,19 @@ void Detours::close_window(size_t index, uint64_t now) {
     path.judge.assume(grown);
   if (was_slow && path.reference == 0) path.judge.assume(1);
   if (probe_.path == index) ++probe_.windows;
+  if (has_queued(window) || probe_.path == index) path.shared.path->loaded_at_ns = now;
+  publish(index, was_slow, now);
+}
 
-  // The record changes only where a measurement contradicts it, so a lightly loaded path keeps its rate.
+// The record changes only where a measurement contradicts it, so a lightly loaded path keeps its rate.
+void Detours::publish(size_t index, bool was_slow, uint64_t now) {
+  Path& path = paths_[index];
   PathRecord& record = *path.shared.path;
   const RateBounds bounds = path.judge.rate();
   const double measured = std::min(std::clamp(record.rate.load(), bounds.least, bounds.most), link_rate_);
   const bool is_steady = !was_slow && record.rate > 0 && probe_.path != index && is_recent(record.rated_at_ns, now);
   record.rate = is_steady ? std::min(measured, std::lerp(record.rate.load(), measured, kRateGain)) : measured;
   record.rated_at_ns = now;
-  if (has_queued(window) || probe_.path == index) record.loaded_at_ns = now;
   if (!has_path(own_, index)) return;
   if (direct_windows_ >= kSettlingWindows) record.direct_rate = record.rate.load();
   const bool is_low = record.rate < PathJudge::kSlow * path.reference;
@@ -210,7 +217,7 @@ double Detours::reference_for(size_t index, uint64_t now, bool only_loaded) cons
       continue;
     if (const double rate = record.rate; rate > 0) rates[count++] = rate;
   }
-  std::ranges::sort(rates, std::greater());
+  if (count > 1) std::ranges::sort(rates, std::greater());
   return count == 0 ? 0 : rates[(count - 1) / 2];
 }
 

@@ -49,7 +49,8 @@ def test_a_job_with_gpudirect_outlives_a_nic(newest, protocol, tmp_path):
     settings = settings_of("verbs", tmp_path) | {"NCCL_PROTO": protocol, "NCCL_CUMEM_ENABLE": "1"}
     settings |= {"FAKE_GPUDIRECT": "1", "NCCL_NET_GDR_LEVEL": "SYS", "NCCL_NET_FORCE_FLUSH": "1"}
     flushes = run(newest, ALONE, "over_plugin.sums_while_a_nic_dies", hosts=2, settings=settings, verbs=str(VERBS))
-    assert [count > 0 for count in flushes] == [protocol == "Simple"] * 2
+    # On the first host, that NIC stands in for the dead one, and flushes under any protocol.
+    assert [count > 0 for count in flushes] == [True, protocol == "Simple"]
     assert "via NET/Theseus/1/GDRDMA" in log_in(tmp_path)
 
 

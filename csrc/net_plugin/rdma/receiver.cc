@@ -133,12 +133,12 @@ Result<Request*> RdmaReceiver::flush(std::span<const Buffer> buffers) {
   return &flushing_.back();
 }
 
-Piece RdmaReceiver::piece_of(Immediate immediate, const Lane& lane) const {
+inline Piece RdmaReceiver::piece_of(Immediate immediate, const Lane& lane) const {
   if (immediate.is_whole()) return Piece::of(table_->offers[immediate.slot()].number, immediate.bytes());
   return immediate.value == Immediate::kNoData ? Piece() : lane.queues->log->at_write(lane.arrived);
 }
 
-bool RdmaReceiver::take_piece(const Piece& piece, size_t path) {
+inline bool RdmaReceiver::take_piece(const Piece& piece, size_t path) {
   if (piece.is_data == 0) return true;
   Slot& slot = slots_[piece.slot()];
   const Offer& offer = table_->offers[piece.slot()];

@@ -13,13 +13,13 @@ constexpr uint32_t kLongestDivided = 1 << 20;
 
 }  // namespace
 
-bool RdmaSender::is_offered(uint32_t number) const {
+inline bool RdmaSender::is_offered(uint32_t number) const {
   const Offer& offer = table_->offers[number % kSlots];
   return __atomic_load_n(&offer.number, __ATOMIC_ACQUIRE) == number && offer.checksum == offer.expected_checksum();
 }
 
 // The number of the message that a send with this tag would be. Receives are served in order.
-std::optional<uint32_t> RdmaSender::find_offer(int tag) {
+inline std::optional<uint32_t> RdmaSender::find_offer(int tag) {
   if (!is_offered(next_)) return std::nullopt;
   const uint32_t group = std::min<uint32_t>(table_->offers[next_ % kSlots].group, kMaxGrouped);
   for (uint32_t index = 0; index < group; ++index) {
@@ -104,7 +104,7 @@ void RdmaSender::divide_first(PathSet paths) {
   }
 }
 
-RdmaSender::Lane* RdmaSender::lane_with_room(size_t index) {
+inline RdmaSender::Lane* RdmaSender::lane_with_room(size_t index) {
   Path& path = *paths_[index];
   if (path.carriers.empty()) return nullptr;
   if (++path.next_carrier >= path.carriers.size()) path.next_carrier = 0;
@@ -244,7 +244,7 @@ void RdmaSender::acknowledge(Lane& lane, uint64_t writes) {
   }
 }
 
-void RdmaSender::measure(size_t index, uint64_t now, bool is_watched) {
+inline void RdmaSender::measure(size_t index, uint64_t now, bool is_watched) {
   is_watched ? detours_->look(index, now) : detours_->skip(index, now);
   Path& path = *paths_[index];
   if (path.meter.handed() - path.meter.acknowledged() != path.bytes_in_flight)
