@@ -14,8 +14,10 @@ constexpr double kLeastWeight = 1e-6;
 
 }  // namespace
 
-Detours::Detours(const std::vector<PathRecords>& paths, size_t own_count, uint32_t megabits, const Timing& timing)
+Detours::Detours(const std::vector<PathRecords>& paths, size_t own_count, uint32_t megabits, const Timing& timing,
+                 size_t standby_count)
     : own_(first_paths(own_count)),
+      standby_(first_paths(paths.size()) & ~first_paths(paths.size() - standby_count)),
       link_rate_(megabits > 0 ? megabits * 1e6 / 8 : RateBounds::kUnbounded),
       timing_(timing),
       wanted_(own_) {
@@ -55,16 +57,18 @@ void Detours::skip(size_t path, uint64_t now) {
 // NCCL gives all NICs that it uses the same load, so each has a load of 1 or 0. If that were spread by the speeds, all
 // would finish together. What the own paths have beyond that goes to the others, in proportion to the room they have.
 void Detours::set_shares(uint64_t now) {
-  const PathSet all = first_paths(paths_.size());
+  const PathSet regular = first_paths(paths_.size()) & ~standby_;
+  const PathSet all = (regular & ~troubled_) == 0 ? regular | standby_ : regular;
   active_ = paths_.size() > 1 && ((troubled_ & own_) != 0 || (slow_own() != 0 && !withdrawn()));
   wanted_ = active_ ? all : own_ | (probe_.path.has_value() ? only_path(*probe_.path) : 0);
   const double equal = 1.0 / std::popcount(own_);
-  for_paths(all, [&](size_t path) { paths_[path].share = has_path(own_, path) ? equal : 0; });
+  for_paths(regular | standby_, [&](size_t path) { paths_[path].share = has_path(own_, path) ? equal : 0; });
   if (!active_) return;
   std::array<double, kMaxPaths> speeds = {}, loads = {};
   double total_speed = 0, total_load = 0;
   for_paths(all, [&](size_t path) {
-    const bool is_loaded = has_path(own_, path) || is_recent(paths_[path].shared.nic->busy_at_ns, now);
+    const bool is_loaded =
+        has_path(own_, path) || (!has_path(standby_, path) && is_recent(paths_[path].shared.nic->busy_at_ns, now));
     total_speed += speeds[path] = has_path(troubled_, path) ? 0 : paths_[path].judge.speed();
     total_load += loads[path] = is_loaded ? 1 : 0;
   });

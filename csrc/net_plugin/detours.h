@@ -58,7 +58,9 @@ class Detours {
   static constexpr Timing kTcpTiming{25'000'000, 64 << 10, 500'000};
 
   // The first `own_count` of `paths` are the own ones. `megabits`: of the fastest link; 0: unknown.
-  Detours(const std::vector<PathRecords>& paths, size_t own_count, uint32_t megabits, const Timing& timing);
+  // The last `standby_count` serve only when all others have failed.
+  Detours(const std::vector<PathRecords>& paths, size_t own_count, uint32_t megabits, const Timing& timing,
+          size_t standby_count = 0);
 
   // --- Decisions.
   PathSet own() const { return own_; }
@@ -179,6 +181,7 @@ class Detours {
 
   std::vector<Path> paths_;
   const PathSet own_;
+  const PathSet standby_;
   const double link_rate_;
   const Timing timing_;
   PathSet wanted_;

@@ -193,7 +193,9 @@ void Detours::publish(size_t index, bool was_slow, uint64_t now) {
   record.rate = is_steady ? std::min(measured, std::lerp(record.rate.load(), measured, kRateGain)) : measured;
   record.rated_at_ns = now;
   if (!has_path(own_, index)) return;
-  if (direct_windows_ >= kSettlingWindows) record.direct_rate = record.rate.load();
+  // Detours to other hosts may have begun before this path is found slow.
+  const bool is_first_verdict = !was_slow && path.judge.slow() && record.slow_speed == 0;
+  if (direct_windows_ >= kSettlingWindows || is_first_verdict) record.direct_rate = record.rate.load();
   const bool is_low = record.rate < PathJudge::kSlow * path.reference;
   if (path.judge.slow() != is_low) return;
   if ((record.slow_speed.exchange(is_low ? path.judge.speed() : 0) > 0) != is_low)
@@ -202,7 +204,7 @@ void Detours::publish(size_t index, bool was_slow, uint64_t now) {
 
 bool Detours::keeps_up(size_t index) const {
   return std::ranges::any_of(paths_, [&](const Path& other) {
-    return !other.judge.slow() && paths_[index].delay_ns <= kLoadGrowth * other.delay_ns;
+    return other.share > 0 && !other.judge.slow() && paths_[index].delay_ns <= kLoadGrowth * other.delay_ns;
   });
 }
 
@@ -224,15 +226,16 @@ double Detours::reference_for(size_t index, uint64_t now, bool only_loaded) cons
 void Detours::consider_probe(uint64_t now) {
   const RateBounds rate = paths_[0].judge.rate();
   probe_.usual_rate = std::max(probe_.usual_rate, rate.least);
+  const size_t count = paths_.size() - static_cast<size_t>(std::popcount(standby_));
   const auto own_count = static_cast<size_t>(std::popcount(own_));
-  if (active_ || probe_.path.has_value() || now < probe_.next_at_ns || own_count == paths_.size()) return;
+  if (active_ || probe_.path.has_value() || now < probe_.next_at_ns || own_count == count) return;
   const double expected = now >= probe_.routine_at_ns ? link_rate_ : probe_.usual_rate;
   const bool is_doubtful = rate.most < PathJudge::kSlow * expected && reference_for(0, now, /*only_loaded=*/true) == 0;
   // The other NICs may have begun a moment later.
   probe_.doubtful_windows = is_doubtful ? probe_.doubtful_windows + 1 : 0;
   if (probe_.doubtful_windows < kDoubtfulWindows) return;
   // That path may be slow or dead too, so each probe takes the next.
-  probe_.path = own_count + probe_.count++ % (paths_.size() - own_count);
+  probe_.path = own_count + probe_.count++ % (count - own_count);
   probe_.began_at_ns = now;
   probe_.windows = probe_.doubtful_windows = 0;
 }

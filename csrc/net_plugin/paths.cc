@@ -1,6 +1,7 @@
 #include "net_plugin/paths.h"
 
 #include <algorithm>
+#include <span>
 
 #include "base/env.h"
 #include "base/log.h"
@@ -61,8 +62,13 @@ std::vector<RailPair> paths_of(const Control& control) {
   const auto own = std::ranges::find(paths, control.rail_of(kSender), &RailPair::own);
   std::ranges::rotate(paths, own);
   const std::vector<RailPair> chosen = chosen_pairs(control);
+  const std::vector<RailPair> straight = paths;
   for (const RailPair pair : chosen) make_way_for(control, pair, paths);
   paths.insert(paths.begin(), chosen.begin(), chosen.end());
+  // The loss of a whole rail ends both crossed paths, so the rails that they have replaced stand by.
+  for (const RailPair pair : straight) {
+    if (std::ranges::count(paths, pair) == 0) paths.push_back(pair);
+  }
   // The receiver follows the sender's setting.
   const bool spares = control.rank() == kReceiver || settings::failover();
   paths.resize(std::min(paths.size(), spares ? kMaxPaths : own_paths(control)));
@@ -79,7 +85,15 @@ Detours detours_of(const Control& control, const std::vector<RailPair>& paths, c
         fastest, std::min(nic_at(control, kSender, path.own).megabits, nic_at(control, kReceiver, path.peer).megabits));
     records.push_back(records_of(id_at(control, kSender, path.own), id_at(control, kReceiver, path.peer)));
   }
-  return {records, own_paths(control), fastest, timing};
+  const size_t own = own_paths(control);
+  const auto adds_a_nic = [&](size_t path) {
+    const std::span earlier(paths.data(), path);
+    return std::ranges::count(earlier, paths[path].own, &RailPair::own) == 0 ||
+           std::ranges::count(earlier, paths[path].peer, &RailPair::peer) == 0;
+  };
+  size_t regular = paths.size();
+  while (regular > own && !adds_a_nic(regular - 1)) --regular;
+  return {records, own, fastest, timing, paths.size() - regular};
 }
 
 void log_detour(const std::string& path, const Detours& detours) {

@@ -213,6 +213,15 @@ def late_writes(plugin: Plugin) -> None:
             transfer(sender, receiver, [PIECE] * 16)
 
 
+def crossed_rails(plugin: Plugin) -> None:
+    """A connection between two rails outlives the loss of a whole one, when only the other is left."""
+    with connection(plugin, devices=(0, 1)) as (sender, receiver):
+        transfer(sender, receiver, [PIECE])
+        for device in (0, 2, 3):
+            set_link(device, DOWN)
+        until(lambda: shares(sender, receiver) == [0, 1, 0, 0] or None)
+
+
 def slow_rail(plugin: Plugin) -> None:
     """A slow NIC loses its share to all the others, and gets it back. They are idle, so padding measures them."""
     with connection(plugin) as (sender, receiver):

@@ -78,7 +78,14 @@ def test_connections_open_and_close_in_any_order(library: str, network: str) -> 
 
 @pytest.mark.parametrize(
     "case",
-    ["dead_rails", "late_writes", pytest.param("slow_rail", marks=pytest.mark.realtime), "access", "deregistered"],
+    [
+        "dead_rails",
+        "late_writes",
+        "crossed_rails",
+        pytest.param("slow_rail", marks=pytest.mark.realtime),
+        "access",
+        "deregistered",
+    ],
 )
 def test_over_rdma(library: str, case: str) -> None:
     run_cases(library, "verbs", VERSIONS[-1], case)

@@ -130,15 +130,16 @@ def plugin_settings(environment: Mapping[str, str], job: str | None) -> dict[str
     """Returns the variables that make the real NCCL load the net plugin, which wraps the user's.
 
     Every NCCL finds it if it is preloaded, but its symbols then hide those of other plugins. So it is named by its path
-    if NCCL is known to take one, and another plugin may run.
+    if the user has done so, or if NCCL is known to take one and another plugin may run.
     """
     library = find_library(NET_PLUGIN)
     runs_alone = environment.get("NCCL_NET", "").lower() == "theseus"
-    if runs_alone or (found := real_nccl()) is None or found[1] < _FIRST_NCCL_WITH_PATHS:
+    users = environment.get("NCCL_NET_PLUGIN", "").split(",")
+    by_path = any(Path(each).name == library.name for each in users)
+    if not by_path and (runs_alone or (found := real_nccl()) is None or found[1] < _FIRST_NCCL_WITH_PATHS):
         changes = settings_for(environment, library, job) | {"NCCL_NET_PLUGIN": "theseus"}
     else:
         changes = job_settings(environment, job) | {"NCCL_NET_PLUGIN": str(library)}
-    users = environment.get("NCCL_NET_PLUGIN", "").split(",")
     others = [each for each in users if Path(each).name not in ("", "theseus", library.name)]
     if others and not environment.get("THESEUS_NET_PLUGIN_NEXT"):
         changes["THESEUS_NET_PLUGIN_NEXT"] = ",".join(others)

@@ -23,7 +23,7 @@ EndPorts EndPorts::of(std::vector<const verbs::Port*> by_path, size_t own_count)
   for (size_t path = ports.by_path.size(); path-- > own_count;) {
     const verbs::Port* const port = ports.by_path[path];
     const PciDistance distance = own.empty() ? PciDistance::Sys : port->distance_to(own);
-    // Towards a host with more NICs, a port has several paths.
+    // Across rails, or towards a host with more NICs, a port has several paths.
     if (port == ports.by_path[0] || distance <= std::min(limit, PciDistance::Pxb)) {
       ports.near |= only_path(path);
     } else if (distance <= nearest) {
