@@ -116,8 +116,8 @@ def test_the_verbs_library_may_be_named(library: str) -> None:
     assert ask(library, settings, "print(load().properties().name)")[0] == b"rxe0_0"
 
 
-def test_ports_stay_apart_on_request(library: str) -> None:
-    settings = emulated_verbs() | {"NCCL_IB_MERGE_NICS": "0"}
+def test_ports_stay_apart_on_request(library: str, cards: dict) -> None:
+    settings = cards | {"NCCL_IB_MERGE_NICS": "0"}
     assert ask(library, settings, "print(outcome(load().fuse, [0, 1]))")[0] == INVALID_USAGE
 
 
@@ -178,12 +178,12 @@ def test_the_sites_plugin_is_found_as_nccl_finds_it(library: str, site: dict, tm
     assert (name, "libnccl-net-mistyped.so" in warning) == ("Sockets", True)
 
 
-@pytest.mark.skipif(bool(ASAN_BUILD), reason="AddressSanitizer refuses RTLD_DEEPBIND")
+@pytest.mark.skipif(bool(ASAN_BUILD), reason="AddressSanitizer refuses RTLD_DEEPBIND: run make test")
 def test_our_preloaded_symbols_do_not_replace_the_sites(library: str, site: dict) -> None:
     assert ask(library, site | {"LD_PRELOAD": library}, NAME) == ("Sockets", [])
 
 
-@pytest.mark.skipif(bool(ASAN_BUILD), reason="AddressSanitizer must be preloaded first")
+@pytest.mark.skipif(bool(ASAN_BUILD), reason="AddressSanitizer must be preloaded first: run make test")
 def test_preloading_leaves_the_sites_library_closed_if_unwanted_or_unsafe(
     library: str, site: dict, tmp_path: Path
 ) -> None:

@@ -202,7 +202,7 @@ def share(job, calls=2):
 @pytest.mark.realtime
 def test_tcp_on_the_testbed_loads_busy_nics_by_their_speeds(newest):
     if lacking := missing():
-        pytest.skip(lacking[0])
+        pytest.skip(f"{lacking[0]}: install pyroute2 and run as root")
     with Cluster(newest, 2, 2, "16mbit") as job:
         job.start("real_nccl.over_plugin.sums_until_stopped", OVER_PLUGIN, PATH, own_nics=False)
         for speed in (1, 0.5, 1, 0, 1):
@@ -216,7 +216,7 @@ def test_tcp_on_the_testbed_loads_busy_nics_by_their_speeds(newest):
 def test_verbs_on_the_testbed_leave_a_faulty_nic_and_return(newest, tmp_path):
     """Two hosts with two ranks each. The switch counts the bytes."""
     if lacking := missing():
-        pytest.skip(lacking[0])
+        pytest.skip(f"{lacking[0]}: install pyroute2 and run as root")
     settings = PATH | settings_of("verbs", tmp_path) | {"NCCL_PROTO": "LL128", "THESEUS_AGENT": "off"}
     with Cluster(newest, 2, 2, "20mbit", verbs=True) as job:
         job.start("real_nccl.over_plugin.sums_on_the_testbed", STOCK, settings, own_nics=False)

@@ -43,7 +43,24 @@ SOURCES = (
 SUFFIXES = {".h", ".cuh", ".cc", ".c", ".def", ".py", ".pyi", ".cmake", ".map", ".in"}
 TOP_FILES = ("setup.py", "pyproject.toml", "Makefile", "CMakeLists.txt")
 # Names that belong to other software.
-FOREIGN = {"ulimit", "ibv_start_poll", "init_distributed"}
+FOREIGN = {
+    "ulimit",
+    "ibv_start_poll",
+    "init_distributed",
+    "NCCL_IB_PREPOST_RECEIVE_WORK_REQUESTS",
+    "NCCL_IB_QUERY_PORT_SPEED",
+    "NCCL_IB_RECEIVER_SIDE_MATCHING_SCHEME",
+    "NCCL_IB_RETURN_ASYNC_EVENTS",
+    "NCCL_IB_WARN_RAIL_LOCAL",
+    "NCCL_NET_DISABLE_INTRA",
+    "NCCL_NET_OPTIONAL_RECV_COMPLETION",
+    "NCCL_NET_OVERHEAD",
+    "NCCL_NET_PLUGIN_REF_COUNT",
+    "NCCL_SOCKET_INLINE",
+    "NCCL_SOCKET_MAGIC",
+    "NCCL_SOCKET_MIN_TASKSIZE",
+    "NCCL_SOCKET_POLL_TIMEOUT_MSEC",
+}
 
 
 def page_id(page: Path) -> str:

@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <cstring>
 
+#include "base/env.h"
+
 namespace theseus::nccl_net {
 namespace {
 
@@ -11,6 +13,11 @@ constexpr uint64_t kOffersPerCompletion = 32;
 constexpr size_t kMaxOpenLanes = 8192;
 
 }  // namespace
+
+void RdmaReceiver::on_open() {
+  inlines_ = settings::ib_inline();
+  flushes_are_off_ = settings::gdr_flush_disable();
+}
 
 Result<Request*> RdmaReceiver::post(std::span<const Buffer> buffers) {
   const std::lock_guard lock(mutex_);

@@ -5,7 +5,6 @@
 #include <list>
 #include <memory>
 
-#include "base/env.h"
 #include "net_plugin/rdma/end.h"
 #include "net_plugin/rdma/flushes.h"
 
@@ -51,6 +50,7 @@ class RdmaReceiver final : public RdmaEnd {
     uint32_t released_on = 0;  // the lane; 0: the control session
   };
 
+  void on_open() override;
   bool on_signal(Signal signal, WireReader& in) override;
   void on_turn(uint64_t now) override;
   void on_deregister(const Region& region) override;
@@ -79,8 +79,8 @@ class RdmaReceiver final : public RdmaEnd {
   std::list<Lane> lanes_;
   Lane* offer_lane_ = nullptr;  // as a rule, the last that data came over
   bool malformed_ = false;
-  const bool inlines_ = settings::ib_inline();
-  const bool flushes_are_off_ = settings::gdr_flush_disable();
+  bool inlines_ = false;
+  bool flushes_are_off_ = false;
   std::array<Staged, kStagingSlots> staged_;
   bool owes_staging_ = false;         // the sender has asked for it
   bool has_refused_staging_ = false;  // since then

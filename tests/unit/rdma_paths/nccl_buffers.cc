@@ -22,7 +22,8 @@ Line line_of(const Cargo& cargo, bool is_first) {
 
 std::array<Line*, 2> real_lines(uint64_t address, uint32_t bytes) {
   auto* const first = reinterpret_cast<Line*>(address);  // NOLINT(performance-no-int-to-ptr)
-  return {first, first + bytes / sizeof(Line) - 1};
+  const size_t lines = bytes / sizeof(Line);
+  return {first, first + lines - 1};
 }
 
 bool is_drained(const Written& write) {

@@ -15,7 +15,10 @@ using nccl_net::kSender;
 constexpr size_t kMostMessages = 400;  // of a mixed burst
 
 // Control sessions refer to them, and outlast a job.
-std::array<nccl_net::Process, 2> processes;
+std::array<nccl_net::Process, 2>& processes() {
+  static std::array<nccl_net::Process, 2> both;
+  return both;
+}
 
 NicId id_of(int host, int rail) { return 1 + static_cast<NicId>(host) * kMostNics + static_cast<NicId>(rail); }
 int host_of(const PluginJob::Shape& shape, int side) { return shape.source ^ side; }
@@ -45,11 +48,11 @@ void forget_records(int host, int nics) {
 
 std::array<std::shared_ptr<nccl_net::Control>, 2> meet(World& world, const PluginJob::Shape& shape) {
   char handle[nccl_net::kHandleBytes];
-  nccl_net::Listener listener(processes[1 - shape.source], {shape.rails[kReceiver]}, handle);
+  nccl_net::Listener listener(processes()[1 - shape.source], {shape.rails[kReceiver]}, handle);
   std::shared_ptr<nccl_net::Control> sender, receiver;
   for (; sender == nullptr || receiver == nullptr; world.pause(4 * world.kernel.latency)) {
     if (sender == nullptr)
-      sender = nccl_net::connect_to(processes[shape.source], {shape.rails[kSender]}, handle).value();
+      sender = nccl_net::connect_to(processes()[shape.source], {shape.rails[kSender]}, handle).value();
     if (receiver == nullptr) receiver = listener.accept().value();
   }
   return {sender, receiver};
@@ -83,8 +86,8 @@ PluginJob::PluginJob(World& world) : world_(world) {
   World::server().register_fallback(Purpose::NetPlugin,
                                     [](const Hello&, const Socket& socket) { FrameSession::refuse(socket); });
   for (const int host : {0, 1}) {
-    processes[host].server = &World::server();
-    processes[host].self = peer_of(world, host);
+    processes()[host].server = &World::server();
+    processes()[host].self = peer_of(world, host);
     forget_records(host, world.nics);
     for (const int side : {kSender, kReceiver})
       registries_[host][side] = std::make_shared<nccl_net::Registry>(side == kReceiver);

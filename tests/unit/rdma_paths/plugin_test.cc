@@ -160,6 +160,7 @@ class PluginRun {
     world_.finish(job_);
   }
 
+  // NOLINTNEXTLINE(bugprone-throwing-static-initialization): it is taken before any connection exists
   static inline const size_t pinned_room_ = pinned_room();
   World world_;
   PluginJob job_;

@@ -162,7 +162,7 @@ bool Hardware::land_before_read(const Nic& nic) {
 }
 
 void Hardware::trace_pair(ibv_qp* pair) {
-  ibv_qp_attr own{};
+  ibv_qp_attr own{};  // NOLINT(bugprone-invalid-enum-default-initialization): the query fills it
   verbs.query_qp(pair, &own, 0);
   const PairState& state = pairs.at(pair);
   const ibv_ah_attr& path = own.ah_attr;

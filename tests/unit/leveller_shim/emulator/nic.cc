@@ -38,7 +38,7 @@ uint8_t speed_in(const std::string& folder) {
 }
 
 Nic make_nic(const std::string& name, int host, int rail, uint32_t ipv4) {
-  Nic nic{};
+  Nic nic{};  // NOLINT(bugprone-invalid-enum-default-initialization): its type is set below
   nic.host = host;
   nic.rail = rail;
   nic.node_type = IBV_NODE_CA;
