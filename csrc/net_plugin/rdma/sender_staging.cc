@@ -21,7 +21,7 @@ PathSet RdmaSender::paths_for(const Piece& piece) {
   PathSet here = region.direct, there = offer.direct;
   if (!detours_->active()) return usable_ & here & there & detours_->own();
   // A far NIC may not reach the GPU at all, so that is risked only where nothing else is left.
-  const bool may_use_stand_in = (here & there & ~pairs_->troubled()) == 0;
+  const bool may_use_stand_in = (here & there & wanted_ & ~pairs_->troubled()) == 0;
   if (region.staged != 0) {
     want_staging();
     if (staging_works() && (may_use_stand_in || !staging_->uses_stand_in())) here |= region.staged & staging_->paths();
