@@ -21,7 +21,10 @@ void RdmaReceiver::on_open() {
 
 Result<Request*> RdmaReceiver::post(std::span<const Buffer> buffers) {
   const std::lock_guard lock(mutex_);
-  if (!status_.ok()) return status_;
+  if (!status_.ok()) [[unlikely]] {
+    poll();
+    return has_ended() ? status_ : Result<Request*>(nullptr);
+  }
   const uint32_t first = next_;
   const auto count = static_cast<uint32_t>(buffers.size());
   for (uint32_t index = 0; index < count; ++index) {
@@ -113,9 +116,7 @@ Result<bool> RdmaReceiver::test(Request& request, int* sizes) {
   const auto first = static_cast<uint32_t>(&static_cast<Slot&>(request) - slots_.data());
   if (!is_complete(first)) {
     poll();
-    // A sender may close as soon as its pieces are in the staging memory.
-    const bool may_complete = status_.ok() || (staging_ != nullptr && staging_->copying() != 0);
-    if (!is_complete(first)) return may_complete ? Result<bool>(false) : status_;
+    if (!is_complete(first)) return has_ended() ? status_ : Result<bool>(false);
   }
   for (uint32_t index = 0; index < table_->offers[first].group; ++index) {
     Slot& slot = slots_[(first + index) % kSlots];

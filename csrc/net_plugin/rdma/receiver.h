@@ -61,6 +61,8 @@ class RdmaReceiver final : public RdmaEnd {
   bool take_piece(const Piece& piece, size_t path);
   void count_placed(const Piece& piece);
   uint32_t write_table(const void* entry, uint32_t bytes);
+  // A sender may close as soon as its pieces are in the staging memory, so a failure is told only after their copies.
+  bool has_ended() const { return !status_.ok() && (staging_ == nullptr || staging_->copying() == 0); }
   bool is_complete(uint32_t first) const;
   void send_offers(uint32_t first, uint32_t count);
   void signal_offer(uint32_t slot);

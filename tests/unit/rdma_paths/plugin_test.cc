@@ -172,6 +172,11 @@ TEST(PluginSimulation, MessagesArriveExactlyAndSafelyOrFailClearly) {
   EXPECT_EQ(pinned_room(), room) << "pinned memory is left";
 }
 
+// A dead card under a crossed connection, and a receive that is posted while a closed sender's pieces are copied.
+TEST(PluginSimulation, RareSeedsPass) {
+  for (const uint64_t seed : {415, 7113}) PluginRun(seed).run();
+}
+
 TEST(PluginSimulation, ASeedReplays) {
   std::vector<uint64_t> digests;
   for (uint64_t seed = 1; seed <= 8; ++seed) digests.push_back(PluginRun(seed).run());
