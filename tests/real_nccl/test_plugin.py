@@ -104,14 +104,14 @@ def test_the_emulator_corrupts_ll128_over_a_far_nic(newest, protocol, far, corru
 )
 def test_a_detour_keeps_the_sums_right(newest, protocol, link, other_gpu, tmp_path):
     """A far NIC touches a GPU's memory only where the near one cannot copy."""
-    sick, healthy = on_hgx_hosts(
+    faulty, healthy = on_hgx_hosts(
         newest, "sums_on_a_detour", tmp_path, {"NCCL_PROTO": protocol}, link=link, other_gpu=other_gpu
     )
-    assert sick["wrong"] == healthy["wrong"] == healthy["torn"] == healthy["far_reads"] == 0
+    assert faulty["wrong"] == healthy["wrong"] == healthy["torn"] == healthy["far_reads"] == 0
     if link in (SLOW, CUT):
-        assert sick["torn"] == sick["far_reads"] == 0
+        assert faulty["torn"] == faulty["far_reads"] == 0
     else:
-        assert sick["torn"] > 0
+        assert faulty["torn"] > 0
 
 
 def test_a_dead_card_without_a_safe_detour_ends_the_job(newest, tmp_path):
