@@ -6,6 +6,7 @@
 #include <atomic>
 #include <cstdlib>
 #include <filesystem>
+#include <span>
 
 #include "base/env.h"
 #include "base/notice.h"
@@ -24,7 +25,8 @@ EndPorts EndPorts::of(std::vector<const verbs::Port*> by_path, size_t own_count)
     const verbs::Port* const port = ports.by_path[path];
     const PciDistance distance = own.empty() ? PciDistance::Sys : port->distance_to(own);
     // Across rails, or towards a host with more NICs, a port has several paths.
-    if (port == ports.by_path[0] || distance <= std::min(limit, PciDistance::Pxb)) {
+    const bool is_own = std::ranges::count(std::span(ports.by_path).first(own_count), port) > 0;
+    if (is_own || distance <= std::min(limit, PciDistance::Pxb)) {
       ports.near |= only_path(path);
     } else if (distance <= nearest) {
       nearest = distance;
