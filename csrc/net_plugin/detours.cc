@@ -59,11 +59,15 @@ void Detours::skip(size_t path, uint64_t now) {
 void Detours::set_shares(uint64_t now) {
   const PathSet regular = first_paths(paths_.size()) & ~standby_;
   const PathSet all = (regular & ~troubled_) == 0 ? regular | standby_ : regular;
-  active_ = paths_.size() > 1 && ((troubled_ & own_) != 0 || (slow_own() != 0 && !withdrawn()));
+  active_ = paths_.size() > 1 && (forced_ || (troubled_ & own_) != 0 || (slow_own() != 0 && !withdrawn()));
   wanted_ = active_ ? all : own_ | (probe_.path.has_value() ? only_path(*probe_.path) : 0);
   const double equal = 1.0 / std::popcount(own_);
   for_paths(regular | standby_, [&](size_t path) { paths_[path].share = has_path(own_, path) ? equal : 0; });
   if (!active_) return;
+  if (const PathSet sound = all & ~troubled_; forced_ && sound != 0) {
+    for_paths(all, [&](size_t path) { paths_[path].share = has_path(sound, path) ? 1.0 / std::popcount(sound) : 0; });
+    return;
+  }
   std::array<double, kMaxPaths> speeds = {}, loads = {};
   double total_speed = 0, total_load = 0;
   for_paths(all, [&](size_t path) {

@@ -30,6 +30,8 @@ struct NicRecord {
   std::atomic<uint64_t> delivered{0};   // bytes
   std::atomic<uint64_t> detoured{0};    // bytes that other NICs have delivered for it
   std::atomic<uint64_t> busy_at_ns{0};  // with connections of its own
+  // For a check of the detours: its connections use all regular paths alike, whatever they measure. Never cleared.
+  std::atomic<bool> forces_detours{false};
 };
 struct PathRecord {
   std::atomic<double> rate{0};  // bytes per second
@@ -69,7 +71,7 @@ class Detours {
   // Whether data avoids an own path, wholly or in part.
   bool active() const { return active_; }
   // Whether an own path is slow, but the detour has measured slower still.
-  bool withdrawn() const { return episode_.windows < episode_.retry_at_window; }
+  bool withdrawn() const { return !forced_ && episode_.windows < episode_.retry_at_window; }
   // The fraction of the data that a path should carry.
   double share(size_t path) const { return paths_[path].share; }
   // The bytes of a message for each path, in their order. `usable` is not empty.
@@ -187,6 +189,7 @@ class Detours {
   PathSet wanted_;
   PathSet troubled_ = 0;
   bool active_ = false;
+  bool forced_ = false;
   uint64_t review_at_ns_ = 0;
   uint32_t largest_message_ = 0;  // since windows were last closed
   uint64_t detoured_at_close_ = 0;

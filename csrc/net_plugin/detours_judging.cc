@@ -87,7 +87,8 @@ void Detours::judge(uint64_t now) {
   const auto has_news = [](const Path& path) {
     return path.window.deliveries >= kWindowDeliveries || path.verdicts_seen != path.shared.path->verdicts;
   };
-  if (paths_.size() == 1 || (wanted_ == only_path(0) && !has_news(paths_[0]))) return;
+  for_paths(own_, [&](size_t path) { forced_ |= paths_[path].shared.nic->forces_detours.load(); });
+  if (paths_.size() == 1 || (wanted_ == only_path(0) && !forced_ && !has_news(paths_[0]))) return;
   const PathSet was_slow = slow_own();
   for_paths(wanted_, [&](size_t path) { adopt_verdict(path, now); });
   close_windows(now);

@@ -30,13 +30,15 @@ class Host {
     }
   }
 
-  Detours connect(size_t own) {
+  NicRecord& nic(size_t index) { return nics_[index]; }
+
+  Detours connect(size_t own, size_t standby_count = 0) {
     std::vector<PathRecords> records;
     for (size_t path = 0; path < shape_.nics; ++path) {
       const size_t nic = (own + path) % shape_.nics;
       records.push_back({&nics_[nic], &paths_[nic]});
     }
-    return {records, shape_.fused, static_cast<uint32_t>(1000 * shape_.stated), Detours::kRdmaTiming};
+    return {records, shape_.fused, static_cast<uint32_t>(1000 * shape_.stated), Detours::kRdmaTiming, standby_count};
   }
 
   struct Outcome {
@@ -261,6 +263,33 @@ TEST(Detours, OneThatIsSlowerIsWithdrawn) {
   host.copy_cost = 2;
   EXPECT_GT(host.run(3).detoured, 0);
   EXPECT_LT(host.run(50).time, 1.05 / 0.25);
+}
+
+TEST(Detours, AForcedOneIsNeitherWithdrawnNorEnded) {
+  for (const double health : {1.0, 0.25}) {
+    Host host({.busy = 1});
+    host.health[0] = health;
+    host.copy_cost = 2;
+    host.run(2);
+    host.nic(0).forces_detours = true;
+    host.run(1);
+    const uint64_t before = host.nic(0).detoured;
+    EXPECT_NEAR(host.run(100).detoured, 0.75, 0.001) << health;
+    EXPECT_GT(host.nic(0).detoured, before);
+  }
+}
+
+TEST(Detours, AForcedOneLeavesOutTroubledAndStandbyPaths) {
+  Host host({});
+  Detours detours = host.connect(0, /*standby_count=*/1), other = host.connect(1);
+  host.nic(0).forces_detours = true;
+  detours.review(host.now, false);
+  other.review(host.now, false);
+  EXPECT_FALSE(other.active());
+  EXPECT_EQ(detours.wanted(), first_paths(3));
+  detours.set_troubled(only_path(1), host.now);
+  EXPECT_EQ(detours.divide(kMessageBytes, 0b101), (Detours::Parts{kMessageBytes / 2, 0, kMessageBytes / 2}));
+  EXPECT_EQ(detours.share(1) + detours.share(3), 0);
 }
 
 TEST(Detours, ANewConnectionKnowsWhatTheHostKnows) {
