@@ -4,7 +4,7 @@
 # Lowest layer first. bindings/ is no library: see Bindings.cmake.
 set(THESEUS_LAYERS
   base drivers bootstrap kernels priority context schedule compiler transport select observe resource
-  hot_swap ranks engines runtime process_group nccl_api net_plugin profiler)
+  hot_swap ranks engines runtime process_group nccl_api net_plugin profiler net_check)
 # Beside them: on base alone, used by nobody but their own extension, and no part of libtheseus.so.0.
 set(THESEUS_SIDE_LAYERS flowsim leveller_shim)
 find_path(THESEUS_VERBS_INCLUDE infiniband/verbs.h)

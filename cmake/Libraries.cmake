@@ -11,7 +11,7 @@ endif()
 set(theseus_objects "")
 foreach(layer IN LISTS THESEUS_LAYERS)
   get_target_property(type theseus_${layer} TYPE)
-  if(type STREQUAL "STATIC_LIBRARY" AND NOT layer MATCHES "^(nccl_api|net_plugin|profiler)$")
+  if(type STREQUAL "STATIC_LIBRARY" AND NOT layer MATCHES "^(nccl_api|net_plugin|profiler|net_check)$")
     list(APPEND theseus_objects $<TARGET_OBJECTS:theseus_${layer}>)
   endif()
 endforeach()
@@ -47,13 +47,21 @@ function(add_nccl_plugin target layer map)
   add_library(${target} SHARED $<TARGET_OBJECTS:${layer}>)
   set_target_properties(${target} PROPERTIES INSTALL_RPATH "$ORIGIN" LINKER_LANGUAGE CXX LINK_DEPENDS "${map}")
   target_link_libraries(${target} PRIVATE theseus)
-  target_link_options(${target} PRIVATE "LINKER:--version-script=${map}" "LINKER:-z,nodelete" ${theseus_complete})
+  target_link_options(${target} PRIVATE "LINKER:--version-script=${map}" "LINKER:-z,nodelete" "LINKER:--build-id"
+    ${theseus_complete})
   # A RUNPATH would hide the program's RPATH, in which NCCL also looks for the site's plugins.
   target_link_options(${target} PRIVATE "LINKER:--disable-new-dtags")
   install(TARGETS ${target} LIBRARY DESTINATION theseus_py/lib COMPONENT wheel)
 endfunction()
 add_nccl_plugin(nccl-net-theseus theseus_net_plugin "${PROJECT_SOURCE_DIR}/csrc/net_plugin/plugin.map")
 add_nccl_plugin(nccl-profiler-theseus theseus_profiler "${PROJECT_SOURCE_DIR}/csrc/profiler/profiler.map")
+
+# --- The program in which ranks check the net plugin. They find it beside libtheseus.so.0.
+add_executable(theseus-net-check $<TARGET_OBJECTS:theseus_net_check>)
+set_target_properties(theseus-net-check PROPERTIES INSTALL_RPATH "$ORIGIN" LINKER_LANGUAGE CXX
+  RUNTIME_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/lib")
+target_link_libraries(theseus-net-check PRIVATE theseus)
+install(TARGETS theseus-net-check RUNTIME DESTINATION theseus_py/lib COMPONENT wheel)
 
 # --- What others need to build against libnccl: the headers, and a pkg-config file that finds itself.
 file(GLOB public_headers CONFIGURE_DEPENDS "${nccl_folder}/include/*.h" "${PROJECT_SOURCE_DIR}/csrc/runtime/include/*.h")

@@ -71,4 +71,12 @@ PathRecords records_of(NicId own, NicId peer) {
   return {page.nics.find_or_add(own), page.paths.find_or_add(own * 0x9e3779b97f4a7c15 + peer)};
 }
 
+std::vector<NicRecord*> nic_records() {
+  std::vector<NicRecord*> records;
+  for (auto& entry : record_page().nics.entries) {
+    if (entry.key != 0) records.push_back(&entry.record);
+  }
+  return records;
+}
+
 }  // namespace theseus::nccl_net

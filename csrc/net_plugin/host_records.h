@@ -9,5 +9,7 @@ namespace theseus::nccl_net {
 // Of the path from a NIC of this host to one of a peer. They last as long as the process. Thread-safe. The first call
 // may wait for another process, and must not be on the watch thread.
 PathRecords records_of(NicId own, NicId peer);
+// Of the NICs that a process of the job has asked for.
+std::vector<NicRecord*> nic_records();
 
 }  // namespace theseus::nccl_net

@@ -114,6 +114,10 @@ Result<std::shared_ptr<Control>> Listener::accept() {
   return std::shared_ptr<Control>();
 }
 
+bool is_wrappers_handle(const void* handle) {
+  return std::string_view(static_cast<const char*>(handle), kHandleBytes).starts_with(kWrapperMagic);
+}
+
 Result<std::shared_ptr<Control>> connect_to(const Process& process, const std::vector<int>& rails, const void* handle) {
   const Result<Handle> target = read_handle(magic_for(rails), handle, process.self);
   if (!target.ok()) return target.status();

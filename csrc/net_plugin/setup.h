@@ -33,6 +33,9 @@ class Listener {
   const std::shared_ptr<Arrived> arrived_ = std::make_shared<Arrived>();
 };
 
+// Whether a Listener for a wrapped connection has written it.
+bool is_wrappers_handle(const void* handle);
+
 // Null until the ends know each other; the caller repeats it with the same handle. From any thread.
 Result<std::shared_ptr<Control>> connect_to(const Process& process, const std::vector<int>& rails, const void* handle);
 

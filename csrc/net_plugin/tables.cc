@@ -11,7 +11,9 @@
 #include "net_plugin/rdma/receiver.h"
 #include "net_plugin/rdma/sender.h"
 #include "net_plugin/setup.h"
+#include "net_plugin/site/direct.h"
 #include "net_plugin/site/opening.h"
+#include "net_plugin/steering.h"
 #include "net_plugin/tcp/receiver.h"
 #include "net_plugin/tcp/sender.h"
 #include "net_plugin/unserved.h"
@@ -26,6 +28,13 @@ std::atomic<Logger> nccl_logger{nullptr};
 // After a successful init, one of these is set.
 std::atomic<Devices*> own_devices{nullptr};
 std::atomic<const site::Plugin*> wrapped_plugin{nullptr};
+// Otherwise this may be.
+std::atomic<const std::string*> init_obstacle{nullptr};
+
+void note_obstacle(const std::string& why) {
+  theseusNetPlugin = 1;
+  if (init_obstacle == nullptr) init_obstacle = new std::string(why);
+}
 
 // Of a communicator. Before version 11, all of the process share one.
 struct Context {
@@ -34,6 +43,7 @@ struct Context {
   std::shared_ptr<Registry> received = std::make_shared<Registry>(/*receives=*/true);
   void* of_site = nullptr;
   site::Connector connector = {};
+  site::DirectConnector direct_connector = {};
 };
 
 Context& shared_context() {
@@ -44,8 +54,9 @@ Context& shared_context() {
 // What NCCL holds of a listener, and of an end.
 struct Listening {
   std::shared_ptr<Registry> received;
-  Listener listener;
+  std::unique_ptr<Listener> listener;
   std::unique_ptr<site::Acceptor> acceptor = nullptr;
+  std::shared_ptr<site::DirectEnd> direct = nullptr;  // in place of the others
 };
 using EndHandle = std::shared_ptr<End>;
 
@@ -124,16 +135,25 @@ Code get_properties(int device, Properties* out) {
   return Code::Success;
 }
 
+// The listener decides whether the connection is wrapped, and its handle tells the other end.
+Result<Listening*> listen_on_site(const site::Access& access, int device, void* handle) {
+  if (steering.wraps_connections) {
+    return new Listening{nullptr, std::make_unique<Listener>(*Process::get(), std::vector<int>(), handle),
+                         std::make_unique<site::Acceptor>(access, device)};
+  }
+  const auto direct = std::make_shared<site::DirectEnd>(access, device, "");
+  THESEUS_TRY(direct->open());
+  direct->handle().copy(static_cast<char*>(handle), kHandleBytes);
+  return new Listening{nullptr, nullptr, nullptr, direct};
+}
+
 Code listen_context(void* context, int device, void* handle, void** listener) {
   if (const site::Plugin* const site = wrapped_plugin) {
-    const site::Access access{site, static_cast<Context*>(context)->of_site};
-    *listener =
-        new Listening{nullptr, Listener(*Process::get(), {}, handle), std::make_unique<site::Acceptor>(access, device)};
-    return Code::Success;
+    return hand_out(listen_on_site({site, static_cast<Context*>(context)->of_site}, device, handle), listener);
   }
   const Result<const Device*> own = device_at(device);
   *listener = own.ok() ? new Listening{static_cast<Context*>(context)->received,
-                                       Listener(*Process::get(), (*own)->rails, handle)}
+                                       std::make_unique<Listener>(*Process::get(), (*own)->rails, handle)}
                        : nullptr;
   return report(own.status());
 }
@@ -172,6 +192,9 @@ CommunicatorConfig config_for_site(int traffic_class) {
 Code connect_with(Context& context, int traffic_class, int device, void* handle, void** sender) {
   if (const site::Plugin* const site = wrapped_plugin) {
     const site::Access access{site, context.of_site, config_for_site(traffic_class)};
+    if (steering.role == Steering::Role::Wrapper && !is_wrappers_handle(handle)) {
+      return hand_out_end(context.direct_connector.connect(access, device, handle), sender);
+    }
     return hand_out_end(context.connector.connect(access, device, handle), sender);
   }
   const Result<const Device*> own = device_at(device);
@@ -194,8 +217,9 @@ Code connect_context(void* context, int device, void* handle, void** sender, voi
 
 Code accept_next(void* listener, void** receiver, void** /*offload*/) {
   Listening& own = *static_cast<Listening*>(listener);
-  if (own.acceptor != nullptr) return hand_out_end(own.acceptor->accept(own.listener), receiver);
-  return open_end<RdmaReceiver, TcpReceiver>(own.listener.accept(), own.received, receiver);
+  if (own.direct != nullptr) return hand_out_end(own.direct->establish(), receiver);
+  if (own.acceptor != nullptr) return hand_out_end(own.acceptor->accept(*own.listener), receiver);
+  return open_end<RdmaReceiver, TcpReceiver>(own.listener->accept(), own.received, receiver);
 }
 
 Code register_dma_buf(void* connection, void* data, size_t bytes, int kind, uint64_t offset, int fd, void** region) {
@@ -393,6 +417,9 @@ Code start(Logger logger, void** context, const CommunicatorConfig* config, Argu
     if (code != Code::Success) return code;
   } else if (code == Code::Success && has_devices(*of_site, context)) {
     if (!wrap(own, *of_site)) return code;
+  } else if (steering.role == Steering::Role::Wrapper) {
+    note_obstacle("the site's plugin finds no network (THESEUS_NET_PLUGIN_NEXT=none leaves it out)");
+    return Code::InvalidUsage;
   } else {
     if (of_site != nullptr) {
       warn_process_once("the site's net plugin " + std::string(own.name) +
@@ -458,6 +485,13 @@ const void* net_table(int version, const char* name, const void* of_site) {
   }
 }
 
+std::string obstacle_after_init() {
+  if (const std::string* const why = init_obstacle) return *why;
+  int count = 0;
+  count_devices(&count);
+  return count == 0 ? "NCCL has not loaded it" : count == 1 ? kOnlyOneNic : "";
+}
+
 void guard_nccl(const void* in_nccl) {
   const int version = nccl::unguarded_version(in_nccl);
   nccl::guard_pat_by_environment(version);
@@ -465,7 +499,8 @@ void guard_nccl(const void* in_nccl) {
 }
 
 void leave_to_site(const std::string& name, const std::string& why) {
-  theseusNetPlugin = 1;
+  note_obstacle("the site's plugin " + name + " cannot be wrapped, because " + why);
+  if (steering.role != Steering::Role::NamedByUser) return;  // the check tells
   warn_process_once("the site's net plugin " + name + " runs alone, without healing or priorities, because " + why +
                     "; NCCL_NET=Theseus replaces it");
 }

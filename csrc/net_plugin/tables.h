@@ -4,9 +4,13 @@
 #include <atomic>
 #include <string>
 
+#include "drivers/nccl/net_plugin.h"
+
 namespace theseus::nccl_net {
 
-inline constexpr const char* kPluginName = "Theseus";
+using nccl::kPluginName;
+
+inline constexpr const char* kOnlyOneNic = "there is only one NIC, so none could take over";
 
 // See nccl::kNetPluginMark.
 extern "C" std::atomic<int> theseusNetPlugin;  // NOLINT(readability-identifier-naming)
@@ -15,6 +19,8 @@ extern "C" std::atomic<int> theseusNetPlugin;  // NOLINT(readability-identifier-
 const void* net_table(int version, const char* name, const void* of_site);
 // Whenever an NCCL loads the plugin that then fuses its devices anew.
 void forget_fused_devices();
+// See nccl::NetPlugin::obstacle.
+std::string obstacle_after_init();
 // Against the known faults of the NCCL that has this address.
 void guard_nccl(const void* in_nccl);
 // Tells the user and the profiler that NCCL calls the site's plugin directly.

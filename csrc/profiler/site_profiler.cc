@@ -12,6 +12,7 @@
 #include "base/env_file.h"
 #include "base/notice.h"
 #include "drivers/nccl/launcher_rank.h"
+#include "drivers/nccl/overrides.h"
 #include "drivers/nccl/plugin_library.h"
 #include "ranks/known_hosts.h"
 
@@ -27,7 +28,7 @@ using nccl::OpenLibrary;
 
 // Not through base/env.h, which reads once: the program may have set the variable since.
 OpenLibrary loaded_net_plugin() {
-  const char* const list = std::getenv("NCCL_NET_PLUGIN");
+  const char* const list = nccl::getenv_of_nccl("NCCL_NET_PLUGIN");
   if (list == nullptr) return open_plugin("libnccl-net", "", RTLD_NOW | RTLD_NOLOAD);
   OpenLibrary last;
   std::istringstream names(list);

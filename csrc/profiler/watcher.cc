@@ -55,6 +55,7 @@ class Watcher {
   }
 
   std::optional<uint32_t> add(const Identity& identity, int* mask, std::string gpu) {
+    counts_flows_ = !net_plugin_counts_flows();  // it may begin with any communicator
     if (entries_.size() == kSlots) {
       if (!std::exchange(was_full_, true))
         warn_user("the profiler watches only " + std::to_string(kSlots) + " communicators of a process at a time");
@@ -168,7 +169,7 @@ class Watcher {
   }
 
   const std::string source_ = settings::profiler_flows();
-  const bool counts_flows_ = !net_plugin_counts_flows();
+  bool counts_flows_ = true;
   std::map<uint32_t, Entry> entries_;  // by slot
   uint32_t last_slot_ = 0;
   bool was_full_ = false;

@@ -1,6 +1,7 @@
 #include "ranks/known_hosts.h"
 
 #include <algorithm>
+#include <atomic>
 #include <deque>
 #include <map>
 #include <mutex>
@@ -9,11 +10,14 @@
 #include "base/clock.h"
 #include "base/env.h"
 #include "base/os/per_process.h"
+#include "drivers/nccl/plugin_library.h"
 
 namespace theseus {
 namespace {
 
 constexpr size_t kNotedCommunicators = 256;
+
+std::atomic<bool> has_chosen_net_plugin{false};
 
 struct HostTable {
   struct Noted {
@@ -78,10 +82,9 @@ HostsByRank hosts_of_communicator(int rank, int ranks, uint64_t time_ns) {
   return nearest == nullptr ? HostsByRank() : *nearest;
 }
 
-bool uses_net_plugin() {
-  const std::string name = settings::net_plugin();
-  return name == "theseus" || name.ends_with("net-theseus.so");
-}
+bool uses_net_plugin() { return has_chosen_net_plugin || nccl::names_our_net_plugin(settings::net_plugin()); }
+
+void note_net_plugin_in_use() { has_chosen_net_plugin = true; }
 
 std::optional<KnownNic> nic_with_address(const Address& address) {
   const std::lock_guard lock(host_table().mutex);

@@ -33,6 +33,8 @@ HostsByRank hosts_of_communicator(int rank, int ranks, uint64_t time_ns);
 
 // Whether NCCL is told to use this library's net plugin, which describes the rails and counts their flows itself.
 bool uses_net_plugin();
+// A communicator has chosen it, although no setting names it.
+void note_net_plugin_in_use();
 
 // The port does not matter.
 std::optional<KnownNic> nic_with_address(const Address& address);

@@ -16,9 +16,9 @@ CSRC = REPOSITORY / "csrc"
 # Highest first; a folder may include itself and what stands after it.
 # fmt: off
 LAYERS = [
-    "bindings", "profiler", "net_plugin", "nccl_api", "process_group", "runtime", "engines", "ranks", "hot_swap",
-    "resource", "observe", "select", "transport", "compiler", "schedule", "context", "priority", "kernels", "bootstrap",
-    "drivers", "base",
+    "bindings", "net_check", "profiler", "net_plugin", "nccl_api", "process_group", "runtime", "engines", "ranks",
+    "hot_swap", "resource", "observe", "select", "transport", "compiler", "schedule", "context", "priority", "kernels",
+    "bootstrap", "drivers", "base",
 ]
 # fmt: on
 # Beside the layers: on base alone, included by nothing but their own bindings.

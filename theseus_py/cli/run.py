@@ -62,6 +62,9 @@ def run(  # lizard forgives: its parameters are the command's options
         bool,
         typer.Option("--tune", help="Try other schedules and keep the fastest; on GPUs, with Theseus's own kernels."),
     ] = False,
+    no_healing: Annotated[
+        bool, typer.Option("--no-healing", help="Do not heal: GPU traffic stays on NCCL's own transport, watched.")
+    ] = False,
 ) -> None:
     """Run a program with Theseus' libnccl.so.2 loaded before any other NCCL.
 
@@ -70,10 +73,7 @@ def run(  # lizard forgives: its parameters are the command's options
     if shutil.which(command[0]) is None:
         raise Failure(f"cannot run '{command[0]}': no such program", exit_code=127)
     environment = settings.environment()
-    if watch and (net_plugin or replace_gloo):
-        raise Failure("--watch replaces nothing, so it excludes --net-plugin and --replace-gloo", exit_code=2)
-    if tune and (watch or net_plugin) and not replace_gloo:
-        raise Failure("--tune must see the program's calls, so it excludes --watch and --net-plugin", exit_code=2)
+    _refuse_conflicts(net_plugin=net_plugin, watch=watch, replace_gloo=replace_gloo, tune=tune, no_healing=no_healing)
     chosen = job_settings if watch else plugin_settings if net_plugin else drop_in_settings
     changes = chosen(environment, job) | profiler_settings(environment, find_library(PROFILER), required=watch)
     if replace_gloo:
@@ -81,6 +81,8 @@ def run(  # lizard forgives: its parameters are the command's options
         changes["THESEUS_REPLACE_GLOO"] = "1"
     if tune:
         changes["THESEUS_TUNE"] = "1"
+    if no_healing:
+        changes["THESEUS_HEALING"] = "off"
     if near_nics:
         changes["THESEUS_NICS"] = near_nics_setting(environment)
     if dry_run:
@@ -94,6 +96,15 @@ def run(  # lizard forgives: its parameters are the command's options
         os.execvpe(command[0], command, {**os.environ, **changes})
     except OSError as error:
         raise Failure(f"cannot run '{command[0]}': {error.strerror}", exit_code=126) from error
+
+
+def _refuse_conflicts(*, net_plugin: bool, watch: bool, replace_gloo: bool, tune: bool, no_healing: bool) -> None:
+    if watch and (net_plugin or replace_gloo):
+        raise Failure("--watch replaces nothing, so it excludes --net-plugin and --replace-gloo", exit_code=2)
+    if tune and (watch or net_plugin) and not replace_gloo:
+        raise Failure("--tune must see the program's calls, so it excludes --watch and --net-plugin", exit_code=2)
+    if no_healing and net_plugin:
+        raise Failure("--no-healing leaves the net plugin out, so it excludes --net-plugin", exit_code=2)
 
 
 def shell_line(variables: Mapping[str, str], command: list[str]) -> str:

@@ -17,6 +17,12 @@ inline constexpr const char* kNetPluginMark = "theseusNetPlugin";
 
 inline bool is_word(const std::string& name, const char* word) { return strcasecmp(name.c_str(), word) == 0; }
 
+// `list`: a value of NCCL_NET_PLUGIN.
+inline bool names_our_net_plugin(const std::string& list) {
+  const std::string names = "," + list + ",";
+  return names.find(",theseus,") != std::string::npos || names.find("net-theseus.so,") != std::string::npos;
+}
+
 // Any setting as NCCL reads it; empty if it has none.
 inline std::string setting_of_nccl(const char* name) {
   const char* const given = std::getenv(name);

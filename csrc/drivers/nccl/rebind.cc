@@ -10,6 +10,8 @@
 #include <span>
 #include <string_view>
 
+#include "drivers/nccl/overrides.h"
+
 // NOLINTBEGIN(performance-no-int-to-ptr): the loader gives addresses as numbers
 namespace theseus::nccl {
 namespace {
@@ -54,11 +56,12 @@ void rebind_table(const link_map& library, int table_tag, int size_tag) {
                         dynamic_entry(library, size_tag) / sizeof(Elf64_Rela));
   for (const Elf64_Rela& relocation : table) {
     const Elf64_Sym& symbol = symbols[ELF64_R_SYM(relocation.r_info)];
-    if (symbol.st_shndx == SHN_UNDEF || ELF64_ST_TYPE(symbol.st_info) != STT_FUNC) continue;
     const std::string_view name = names + symbol.st_name;
+    auto* const place = reinterpret_cast<uintptr_t*>(library.l_addr + relocation.r_offset);
+    if (name == "getenv") *place = reinterpret_cast<uintptr_t>(&getenv_of_nccl);
+    if (symbol.st_shndx == SHN_UNDEF || ELF64_ST_TYPE(symbol.st_info) != STT_FUNC) continue;
     if (!name.starts_with("nccl") && !name.starts_with("pnccl")) continue;
-    *reinterpret_cast<uintptr_t*>(library.l_addr + relocation.r_offset) =
-        library.l_addr + symbol.st_value + relocation.r_addend;
+    *place = library.l_addr + symbol.st_value + relocation.r_addend;
   }
 }
 

@@ -7,7 +7,8 @@
 
 namespace theseus::nccl {
 
-// Points a loaded library's references to its own nccl* functions at its own code. `handle` is from dlopen.
+// Points a loaded library's references to its own nccl* functions at its own code, and those to getenv at
+// getenv_of_nccl (overrides.h). `handle` is from dlopen.
 Status bind_to_itself(void* handle);
 
 }  // namespace theseus::nccl

@@ -2,8 +2,6 @@
 
 #include <algorithm>
 
-#include "engines/nccl/nccl_join.h"
-
 namespace theseus {
 
 bool shares_process(const Team& team) {
@@ -14,8 +12,7 @@ bool shares_process(const Team& team) {
 GpuJoin::GpuJoin(Team& team, std::vector<Peer>& peers, std::unique_ptr<RealComm> derived, const std::string& need)
     : team_(team), peers_(peers), choice_(choose_library(peers, need)), real_(std::move(derived)) {}
 
-Result<std::unique_ptr<RealComm>> GpuJoin::start(RankControl& control, const RealComm::Place& place,
-                                                 const Deadline& deadline) {
+Result<std::unique_ptr<RealComm>> GpuJoin::start(RankControl& control, const NcclJoin& join, const Deadline& deadline) {
   control.fail_open(has_nccl(choice_.library));
   if (has_kernels(choice_.library)) {
     // The job may not find the NVRTC that `theseus check` found.
@@ -24,7 +21,7 @@ Result<std::unique_ptr<RealComm>> GpuJoin::start(RankControl& control, const Rea
   }
   if (has_nccl(choice_.library)) {
     bool unavailable = false;
-    Result<std::unique_ptr<RealComm>> joined = join_real_nccl(control, place, std::move(real_), deadline, unavailable);
+    Result<std::unique_ptr<RealComm>> joined = join_real_nccl(control, join, std::move(real_), deadline, unavailable);
     THESEUS_TRY(note_start(control, joined.status(), GpuLibrary::Ours));
     if (joined.ok()) real_ = std::move(*joined);
   }

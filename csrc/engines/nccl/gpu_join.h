@@ -5,7 +5,7 @@
 #include <memory>
 
 #include "engines/nccl/library_choice.h"
-#include "engines/nccl/real_comm.h"
+#include "engines/nccl/nccl_join.h"
 #include "ranks/rank_control.h"
 
 namespace theseus {
@@ -24,7 +24,7 @@ class GpuJoin {
 
   // Collective, once the control plane is connected. Applies the choice, and returns the real NCCL's communicator, or
   // null.
-  Result<std::unique_ptr<RealComm>> start(RankControl& control, const RealComm::Place& place, const Deadline& deadline);
+  Result<std::unique_ptr<RealComm>> start(RankControl& control, const NcclJoin& join, const Deadline& deadline);
 
  private:
   // If one of the libraries has failed to start on any rank, all do without it. `other` is the one that remains where

@@ -23,10 +23,6 @@ std::atomic<bool> expects_kernels{false};
 
 uint8_t bit_of(GpuLibrary library) { return static_cast<uint8_t>(1U << static_cast<unsigned>(library)); }
 
-std::string rank_and_host(std::span<const Peer> peers, size_t rank) {
-  return "rank " + std::to_string(rank) + " on " + peers[rank].host_name;
-}
-
 // The three below are empty if there is nothing to say.
 std::string shared_gpu(std::span<const Peer> peers) {
   std::map<std::pair<std::string, std::string>, size_t> users;  // by host and GPU
@@ -61,6 +57,10 @@ std::string missing_pass(std::span<const Peer> peers, bool only_failures = false
 }
 
 }  // namespace
+
+std::string rank_and_host(std::span<const Peer> peers, size_t rank) {
+  return "rank " + std::to_string(rank) + " on " + peers[rank].host_name;
+}
 
 GpuOffer gpu_offer(const cuda::DeviceInfo& gpu, bool needed, bool reads_verdict) {
   const Result<nccl::Library>& real = nccl::Library::get();

@@ -10,6 +10,9 @@
 
 namespace theseus {
 
+// "rank 3 on node7"
+std::string rank_and_host(std::span<const Peer> peers, size_t rank);
+
 // What this process can do on one of its GPUs. Loads the real NCCL, and nothing of this library's GPU path. The
 // check's verdict is on a disk that may hang, so it is read only with `reads_verdict`, or if kernels may run from the
 // start.

@@ -23,8 +23,9 @@ struct ConfigWithClass {
   int traffic_class = INT_MIN;
 };
 
-std::shared_ptr<const void> changed_config(const std::shared_ptr<const void>& given, int ConfigWithClass::* member,
-                                           int value) {
+template <class Value>
+std::shared_ptr<const void> changed_config(const std::shared_ptr<const void>& given, Value ConfigWithClass::* member,
+                                           Value value) {
   struct Copy {
     std::shared_ptr<const void> strings;
     std::vector<char> bytes;
@@ -48,6 +49,19 @@ std::shared_ptr<const void> changed_config(const std::shared_ptr<const void>& gi
 }
 
 }  // namespace
+
+std::string network_in(const std::shared_ptr<const void>& given) {
+  ConfigWithClass head;
+  std::memcpy(static_cast<void*>(&head), config_with_class(given, 0).get(), sizeof head);
+  return head.net_name == nullptr ? "" : head.net_name;
+}
+
+std::shared_ptr<const void> config_with_network(const std::shared_ptr<const void>& given, const std::string& name) {
+  if (name.empty()) return given;
+  const auto both = std::make_shared<std::pair<std::string, std::shared_ptr<const void>>>(name, nullptr);
+  both->second = changed_config(given, &ConfigWithClass::net_name, both->first.c_str());
+  return {both, both->second.get()};
+}
 
 std::shared_ptr<const void> config_with_class(const std::shared_ptr<const void>& given, int traffic_class) {
   return changed_config(given, &ConfigWithClass::traffic_class, traffic_class);

@@ -3,19 +3,27 @@
 #include <cstdlib>
 
 #include "base/log.h"
+#include "engines/nccl/network/choice.h"
 #include "engines/nccl/offer.h"
 
 namespace theseus {
 namespace {
 
-NcclOffer own_offer(int rank, bool derived) {
+NcclOffer own_offer(bool derived, bool with_id) {
   const Result<nccl::Library>& library = nccl::Library::get();
   if (!library.ok()) return {library.status()};
-  if (derived) return {{}, library->version(), true};
   // This library has read the variable and listens at that address, where NCCL would otherwise listen too.
   unsetenv("NCCL_COMM_ID");
-  const Result<std::string> id = rank == 0 ? RealComm::create_id() : std::string();
-  return {id.status(), library->version(), false, id.ok() ? *id : ""};
+  const Result<std::string> id = with_id ? RealComm::create_id() : std::string();
+  return {id.status(), library->version(), derived, id.ok() ? *id : ""};
+}
+
+Result<NcclOffer> agree_on(RankControl& control, const NcclOffer& own, const Deadline& deadline, bool& unavailable) {
+  const Result<std::vector<std::string>> offers = control.exchange(encode(own), deadline);
+  if (!offers.ok()) return offers.status();
+  Result<NcclOffer> agreed = agreed_offer(*offers);
+  unavailable = !agreed.ok();
+  return agreed;
 }
 
 }  // namespace
@@ -30,27 +38,26 @@ Status first_failure(RankControl& control, const Status& own, const Deadline& de
   return {};
 }
 
-Result<std::unique_ptr<RealComm>> join_real_nccl(RankControl& control, const RealComm::Place& place,
+Result<std::unique_ptr<RealComm>> join_real_nccl(RankControl& control, const NcclJoin& join,
                                                  std::unique_ptr<RealComm> derived, const Deadline& deadline,
                                                  bool& unavailable) {
-  Result<NcclOffer> agreed = NcclOffer{};
-  // A second round is needed if rank 0 has a derived communicator, and so no id, but another rank has none.
-  for (int round = 0; round < 2 && agreed->id.empty(); ++round) {
-    const Result<std::vector<std::string>> offers =
-        control.exchange(encode(own_offer(place.rank, derived != nullptr)), deadline);
-    if (!offers.ok()) return offers.status();
-    agreed = agreed_offer(*offers);
-    unavailable = !agreed.ok();
-    if (unavailable) return agreed.status();
-    if (agreed->derived && derived != nullptr) {
-      derived->choose_pat_guard(place.shares_host);
-      return derived;
-    }
-    derived = nullptr;
+  RealComm::Place place = join.place;
+  Result<NcclOffer> agreed = agree_on(control, own_offer(derived != nullptr, /*with_id=*/false), deadline, unavailable);
+  if (!agreed.ok()) return agreed.status();
+  if (agreed->derived && derived != nullptr) {
+    derived->choose_pat_guard(place.shares_host);
+    return derived;
   }
+  derived = nullptr;
+  // Before the id, for which some releases of NCCL load their net plugin.
+  const Result<RealComm::Network> network = choose_network(control, join.team, place, deadline);
+  if (!network.ok()) return network.status();
+  place.network = *network;
+  agreed = agree_on(control, own_offer(/*derived=*/false, place.rank == 0), deadline, unavailable);
+  if (!agreed.ok()) return agreed.status();
   THESEUS_INFO(kLogInit, "rank %d joins NCCL %s, %s", place.rank, nccl::version_text(agreed->version).c_str(),
                nccl::Library::get()->path().c_str());
-  Result<std::unique_ptr<RealComm>> joined = RealComm::join(agreed->id, place, deadline);
+  Result<std::unique_ptr<RealComm>> joined = RealComm::join(agreed->id, join.add_class(place), deadline);
   // The other ranks may be waiting for this one inside NCCL, and then never come here.
   constexpr double kPatienceSeconds = 30;
   const Status all =

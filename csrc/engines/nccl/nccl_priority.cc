@@ -8,7 +8,6 @@
 #include "base/notice.h"
 #include "drivers/verbs/port.h"
 #include "engines/nccl/nccl_config.h"
-#include "ranks/known_hosts.h"
 #include "transport/verbs/classes.h"
 
 namespace theseus {
@@ -44,7 +43,7 @@ void warn_of_lost_tags(const std::string& why) {
 }  // namespace
 
 RealComm::Place NcclPriority::with_class(RealComm::Place place, CoflowType bound) {
-  const bool plugin = uses_net_plugin();
+  const bool plugin = place.network.is_ours;
   const std::optional<int> for_verbs = plugin ? std::nullopt : class_for_verbs(bound);
   if (!plugin && !for_verbs.has_value()) return place;
   const Result<nccl::Library>& library = nccl::Library::get();

@@ -6,7 +6,7 @@
 #include <atomic>
 #include <chrono>
 #include <future>
-#include <set>
+#include <map>
 #include <utility>
 
 #include "base/env.h"
@@ -14,6 +14,7 @@
 #include "drivers/cuda/real/program_gpus.h"
 #include "drivers/cuda/real/real.h"
 #include "drivers/nccl/one_rank_guard.h"
+#include "engines/nccl/nccl_config.h"
 #include "transport/peer.h"
 
 namespace theseus {
@@ -58,10 +59,18 @@ int ranks_per_node(void* comm) {
 
 }  // namespace
 
+std::vector<int> host_numbers(const std::vector<Peer>& peers) {
+  std::map<std::pair<std::string, std::string>, int> numbers;
+  std::vector<int> hosts;
+  hosts.reserve(peers.size());
+  for (const Peer& peer : peers) {
+    hosts.push_back(numbers.try_emplace({peer.host, peer.host_name}, static_cast<int>(numbers.size())).first->second);
+  }
+  return hosts;
+}
+
 bool share_a_host(const std::vector<Peer>& peers) {
-  std::set<std::pair<std::string, std::string>> hosts;
-  for (const Peer& peer : peers) hosts.emplace(peer.host, peer.host_name);
-  return hosts.size() < peers.size();
+  return !peers.empty() && host_numbers(peers).back() + 1 < std::ssize(peers);
 }
 
 Result<std::string> RealComm::create_id() {
@@ -70,11 +79,12 @@ Result<std::string> RealComm::create_id() {
   return std::string(id.bytes.data(), id.bytes.size());
 }
 
-Result<std::unique_ptr<RealComm>> RealComm::join(const std::string& id, const Place& place, const Deadline& deadline) {
+Result<std::unique_ptr<RealComm>> RealComm::join(const std::string& id, Place place, const Deadline& deadline) {
   using Made = Result<std::unique_ptr<RealComm>>;
   RealId real_id;
   if (id.size() != real_id.bytes.size()) return Status::internal("rank 0 sent a malformed id of the real NCCL");
   std::ranges::copy(id, real_id.bytes.begin());
+  place.config = config_with_network(place.config, place.network.name);
   nccl::note_guarded_communicator(place.rank);
   std::packaged_task<Made()> task([real_id, place, limit = deadline.with_cancel(nullptr)]() -> Made {
     become_library_thread("theseus-nccl");
@@ -101,9 +111,11 @@ Result<std::unique_ptr<RealComm>> RealComm::join(const std::string& id, const Pl
 
 bool RealComm::can_split() { return handle() != nullptr && real_library().function("ncclCommSplit") != nullptr; }
 
-Result<std::unique_ptr<RealComm>> RealComm::derive(Members members, const Place& child, const Deadline& deadline) {
+Result<std::unique_ptr<RealComm>> RealComm::derive(Members members, Place child, const Deadline& deadline) {
   void* const comm = handle();
   if (comm == nullptr) return real_comm_ended();
+  // Without a config, it gets all of its parent's.
+  if (child.config != nullptr) child.config = config_with_network(child.config, child.network.name);
   // A non-blocking communicator fills it in later, perhaps after this call has given up.
   void*& made = children_.emplace_back(nullptr);
   const Split* const split = std::get_if<Split>(&members);

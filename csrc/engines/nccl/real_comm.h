@@ -23,13 +23,19 @@ namespace theseus {
 
 struct Peer;
 
-// Whether two of the ranks are on one host to NCCL, which also tells hosts apart by their names.
+// By rank, the number of its host, in the order of the hosts' first ranks. As NCCL, it also tells hosts apart by name.
+std::vector<int> host_numbers(const std::vector<Peer>& peers);
+// Whether two of the ranks are on one host.
 bool share_a_host(const std::vector<Peer>& peers);
 
 class RealComm {
  public:
   // Rank 0 makes it, and all ranks pass it to join().
   static Result<std::string> create_id();
+  struct Network {
+    std::string name;      // for the config's netName; empty: the program's
+    bool is_ours = false;  // the net plugin, which can give each call its priority
+  };
   struct Place {
     int ranks = 1;
     int rank = 0;
@@ -37,9 +43,10 @@ class RealComm {
     std::shared_ptr<const void> config;  // the caller's ncclConfig_t; may be null
     bool blocking = true;
     bool shares_host = false;  // see share_a_host()
+    Network network = {};
   };
   // Collective. NCCL cannot be interrupted, so at the deadline it is left behind on a thread of its own.
-  static Result<std::unique_ptr<RealComm>> join(const std::string& id, const Place& place, const Deadline& deadline);
+  static Result<std::unique_ptr<RealComm>> join(const std::string& id, Place place, const Deadline& deadline);
   struct Split {
     int color;
     int key;
@@ -50,7 +57,7 @@ class RealComm {
   using Members = std::variant<Split, Shrink>;
   // Collective, without excluded ranks. NCCL derives the child, which shares this one's connections (splitShare,
   // shrinkShare). Null for a negative color. Before NCCL 2.27, a shrink is an error.
-  Result<std::unique_ptr<RealComm>> derive(Members members, const Place& child, const Deadline& deadline);
+  Result<std::unique_ptr<RealComm>> derive(Members members, Place child, const Deadline& deadline);
   // A derived communicator needs this before its first call: the hosts of its ranks are known only later.
   void choose_pat_guard(bool shares_host);
   // Whether derive() can be called.

@@ -7,11 +7,14 @@
 #include <algorithm>
 #include <cerrno>
 #include <cstring>
+#include <filesystem>
+#include <fstream>
 #include <mutex>
 #include <span>
 #include <sstream>
 
 #include "base/env.h"
+#include "base/ids.h"
 #include "base/notice.h"
 #include "base/os/cache_folder.h"
 #include "base/os/fd.h"
@@ -72,15 +75,20 @@ std::string build_id_in(const char* notes, size_t bytes) {
   return "";
 }
 
-// For dl_iterate_phdr: stops at the library that holds this function.
-int find_build_id(dl_phdr_info* library, size_t /*size*/, void* result) {
+struct BuildSearch {
+  const void* address;
+  std::string id;
+};
+
+// For dl_iterate_phdr: stops at the library that holds the address.
+int find_build_id(dl_phdr_info* library, size_t /*size*/, void* search) {
+  auto& [address, id] = *static_cast<BuildSearch*>(search);
   const std::span segments(library->dlpi_phdr, library->dlpi_phnum);
-  const uintptr_t own = reinterpret_cast<uintptr_t>(&find_build_id) - library->dlpi_addr;
+  const uintptr_t own = reinterpret_cast<uintptr_t>(address) - library->dlpi_addr;
   const auto holds_own = [own](const ElfW(Phdr) & each) {
     return each.p_type == PT_LOAD && own - each.p_vaddr < each.p_memsz;
   };
   if (std::ranges::none_of(segments, holds_own)) return 0;
-  std::string& id = *static_cast<std::string*>(result);
   for (const ElfW(Phdr) & segment : segments) {
     if (segment.p_type != PT_NOTE || !id.empty()) continue;
     // NOLINTNEXTLINE(performance-no-int-to-ptr): the loader gives addresses as numbers
@@ -131,12 +139,14 @@ Result<CheckVerdict> parse_verdict(std::string_view text) {
   return verdict;
 }
 
+std::string build_id_at(const void* address) {
+  BuildSearch search{address, ""};
+  dl_iterate_phdr(&find_build_id, &search);
+  return search.id;
+}
+
 const std::string& build_id() {
-  static const std::string& id = *[] {
-    auto* const found = new std::string;
-    dl_iterate_phdr(&find_build_id, found);
-    return found;
-  }();
+  static const std::string& id = *new std::string(build_id_at(reinterpret_cast<const void*>(&find_build_id)));
   return id;
 }
 
@@ -150,13 +160,29 @@ std::string verdict_path(const cuda::DeviceInfo& gpu) {
   return verdict_folder() + "/" + uuid_of(gpu) + "-" + build_id() + kernels;
 }
 
-std::optional<CheckVerdict> read_verdict(const cuda::DeviceInfo& gpu) {
-  const std::string path = verdict_path(gpu);
+Status write_verdict(const std::string& path, const CheckVerdict& verdict) {
+  if (verdict_folder().empty()) return Status::usage("there is no home directory for its verdict");
+  std::error_code none;
+  std::filesystem::create_directories(verdict_folder(), none);
+  const std::string unfinished = path + "." + random_id().to_string();
+  std::ofstream file(unfinished);
+  file << format_verdict(verdict);
+  file.close();
+  if (file.good() && std::rename(unfinished.c_str(), path.c_str()) == 0) return {};
+  Status failure = Status::from_errno("cannot keep a verdict in " + verdict_folder(), errno);
+  unlink(unfinished.c_str());
+  return failure;
+}
+
+std::optional<CheckVerdict> read_verdict(const cuda::DeviceInfo& gpu) { return read_verdict(gpu, verdict_path(gpu)); }
+
+std::optional<CheckVerdict> read_verdict(const cuda::DeviceInfo& gpu, const std::string& path) {
   if (verdict_folder().empty() || access(path.c_str(), F_OK) != 0) return std::nullopt;
   const Result<CheckVerdict> verdict = read_verdict_file(Fd(open(path.c_str(), O_RDONLY | O_CLOEXEC | O_NONBLOCK)));
   if (!verdict.ok()) {
     static std::once_flag warned;
-    std::call_once(warned, warn_user, path + ": " + verdict.status().message() + "; `theseus check` writes it anew");
+    const std::string writer = path == verdict_path(gpu) ? "`theseus check`" : "this job";
+    std::call_once(warned, warn_user, path + ": " + verdict.status().message() + "; " + writer + " writes it anew");
     return std::nullopt;
   }
   const bool current = verdict->driver == cuda::ProgramsGpus::get().driver_version() && verdict->build == build_id() &&

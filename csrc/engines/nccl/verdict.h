@@ -26,6 +26,8 @@ Result<CheckVerdict> parse_verdict(std::string_view text);
 
 // Differs between any two builds of libtheseus.so.0.
 const std::string& build_id();
+// The same for the library that has this address.
+std::string build_id_at(const void* address);
 // In hexadecimal.
 std::string uuid_of(const cuda::DeviceInfo& gpu);
 // THESEUS_CHECK_DIR, else theseus/checks in the user's cache folder; empty: there is none.
@@ -34,5 +36,8 @@ std::string verdict_path(const cuda::DeviceInfo& gpu);
 
 // Nothing if this GPU has not been checked with this driver and build. A faulty file counts as none, with a warning.
 std::optional<CheckVerdict> read_verdict(const cuda::DeviceInfo& gpu);
+// These two are for the verdicts of the net plugin's check, which have other names in the same folder.
+std::optional<CheckVerdict> read_verdict(const cuda::DeviceInfo& gpu, const std::string& path);
+Status write_verdict(const std::string& path, const CheckVerdict& verdict);
 
 }  // namespace theseus

@@ -17,6 +17,7 @@
 
 #include "base/os/owned_mutex.h"
 #include "engines/nccl/nccl_batch.h"
+#include "engines/nccl/nccl_join.h"
 #include "engines/nccl/nccl_priority.h"
 #include "engines/plans/engine_rules.h"
 #include "engines/set/all_to_all_voter.h"
@@ -139,7 +140,7 @@ class EngineSet {
   Status prepare_launch(const CheckedCollective& collective, const Request& request) const;
   Status change_memory(Status (Engine::*change)());
 
-  RealComm::Place nccl_place();
+  NcclJoin nccl_join();
   // Chooses the library of the team's GPU calls, and returns the real NCCL's communicator, or null.
   Result<std::unique_ptr<RealComm>> choose_library(Team& team, const CommConfig& config, const Deadline& deadline);
   // The team's records, or for a single rank its own in `alone`.

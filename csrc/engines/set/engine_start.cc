@@ -94,11 +94,13 @@ Status EngineSet::start(const Deadline& deadline) {
   return adopt_library(first, std::move(*real));
 }
 
-RealComm::Place EngineSet::nccl_place() {
+NcclJoin EngineSet::nccl_join() {
   const bool has_gpu = follows_buffers_ || on_gpu();
-  return nccl_priority_.with_class({team().ranks, team().rank, has_gpu ? device() : caller_device_.load(),
-                                    config_.nccl_config, config_.blocking, share_a_host(team().peers)},
-                                   shared_.priority.bound());
+  return {
+      team(),
+      {team().ranks, team().rank, has_gpu ? device() : caller_device_.load(), config_.nccl_config, config_.blocking,
+       share_a_host(team().peers)},
+      [this](RealComm::Place place) { return nccl_priority_.with_class(std::move(place), shared_.priority.bound()); }};
 }
 
 Result<std::vector<Peer>*> EngineSet::gpu_records(Team& team, const CommConfig& config, std::vector<Peer>& alone) {
@@ -129,7 +131,7 @@ Result<std::unique_ptr<RealComm>> EngineSet::choose_library(Team& team, const Co
   if (!has_offers(peers)) return std::unique_ptr<RealComm>();
   Result<std::unique_ptr<RealComm>> real =
       GpuJoin(team, peers, std::move(derived), need)
-          .start(shared_.control, nccl_place(), shared_.state.until_failed(deadline));
+          .start(shared_.control, nccl_join(), shared_.state.until_failed(deadline));
   if (real.ok()) prepare_team(team);
   kernels_refused_ = !need.empty() && team.library == GpuLibrary::Nccl;
   return real;
@@ -210,7 +212,7 @@ Status EngineSet::adopt_library(const Team& team, std::unique_ptr<RealComm> comm
 Status EngineSet::start_nccl(bool& unavailable) {
   if (nccl() != nullptr) return {};
   Result<std::unique_ptr<RealComm>> joined = join_real_nccl(
-      shared_.control, nccl_place(), nullptr, shared_.state.until_failed(join_deadline(config_)), unavailable);
+      shared_.control, nccl_join(), nullptr, shared_.state.until_failed(join_deadline(config_)), unavailable);
   if (joined.ok()) add_nccl(std::move(*joined));
   return joined.status();
 }
@@ -262,7 +264,9 @@ bool EngineSet::can_share_nccl() const { return has_nccl(library_) && nccl()->co
 // Without it, the ranks of the child give the real NCCL a new id.
 void EngineSet::derive_nccl(EngineSet& child, const RealComm::Members& members, const Deadline& deadline) {
   child.nccl_priority_.share_with(nccl_priority_);
-  Result<std::unique_ptr<RealComm>> derived = nccl()->comm().derive(members, child.nccl_place(), deadline);
+  NcclJoin join = child.nccl_join();
+  join.place.network = nccl()->comm().place().network;
+  Result<std::unique_ptr<RealComm>> derived = nccl()->comm().derive(members, join.add_class(join.place), deadline);
   if (derived.ok()) {
     child.derived_nccl_ = std::move(*derived);
   } else {

@@ -1,0 +1,102 @@
+#include "engines/nccl/network/process_network.h"
+
+#include "base/env.h"
+#include "bootstrap/agent/agent_start.h"
+#include "drivers/nccl/overrides.h"
+#include "drivers/nccl/plugin_library.h"
+#include "ranks/known_hosts.h"
+
+namespace theseus {
+namespace {
+
+constexpr int kFirstWithPluginPaths = 22100;
+constexpr int kFirstWithOurProfiler = 22700;
+
+// This library reads its settings once, and NCCL reads them later. The plugin would then use other NICs than NCCL.
+Status check_settings_are_current() {
+  for (const SettingDescription& each : describe_settings()) {
+    const std::string& name = each.name;
+    if (!name.starts_with("NCCL_IB_") && !name.starts_with("NCCL_SOCKET_") && !name.starts_with("NCCL_NET_")) continue;
+    const char* const now = std::getenv(name.c_str());
+    if (now == nullptr || *now == '\0' || name == "NCCL_NET_PLUGIN" || trimmed(now) == each.value) continue;
+    if (std::to_string(std::strtol(now, nullptr, 0)) == each.value) continue;
+    return Status::usage(name + " is invalid, or was set after Theseus had read it (set it before the program starts)");
+  }
+  return {};
+}
+
+Result<nccl::NetSurvey> survey_process() {
+  const int release = nccl::Library::get()->version();
+  if (settings::healing() == "off") return Status::usage("THESEUS_HEALING is off");
+  if (!settings::failover()) return Status::usage("THESEUS_FAILOVER is off");
+  if (release < kFirstWithPluginPaths) return Status::usage("NCCL is older than 2.21");
+  if (nccl::is_word(nccl::setting_of_nccl("NCCL_NET_PLUGIN"), "none")) {
+    return Status::usage("NCCL_NET_PLUGIN is none (THESEUS_NET_PLUGIN_NEXT=none turns off only the site's plugin)");
+  }
+  THESEUS_TRY(check_settings_are_current());
+  THESEUS_TRY(nccl::NetPlugin::get().status());
+  return (*nccl::NetPlugin::get())->survey(release);
+}
+
+// As `theseus run` does, for a program that has agents by another way.
+void add_profiler() {
+  if (agent_command().empty() || nccl::Library::get()->version() < kFirstWithOurProfiler) return;
+  if (!nccl::setting_of_nccl("NCCL_PROFILER_PLUGIN").empty()) return;
+  nccl::override_setting("NCCL_PROFILER_PLUGIN", nccl::beside_library("libnccl-profiler-theseus.so"));
+}
+
+}  // namespace
+
+ProcessNetwork& ProcessNetwork::get() {
+  static auto& network = *new ProcessNetwork;
+  return network;
+}
+
+ProcessNetwork::ProcessNetwork()
+    : is_named_by_user_(nccl::names_our_net_plugin(nccl::setting_of_nccl("NCCL_NET_PLUGIN")) ||
+                        nccl::is_word(nccl::setting_of_nccl("NCCL_NET"), nccl::kPluginName)) {
+  if (!is_named_by_user_) return;
+  obstacle_ = Status::usage("NCCL_NET or NCCL_NET_PLUGIN names the net plugin, which all ranks must then do");
+  note_net_plugin_in_use();
+  if (nccl::names_our_net_plugin(nccl::setting_of_nccl("NCCL_NET_PLUGIN"))) return;
+  nccl::override_setting("NCCL_NET_PLUGIN", nccl::beside_library(nccl::kNetPluginFile));
+}
+
+Result<nccl::NetSurvey> ProcessNetwork::begin(bool job_spans_hosts) {
+  const std::lock_guard lock(mutex_);
+  ++choosing_;
+  if (!std::exchange(has_begun_, true) && job_spans_hosts) add_profiler();
+  THESEUS_TRY(obstacle_);
+  if (survey_.has_value()) return *survey_;
+  Result<nccl::NetSurvey> found =
+      job_spans_hosts ? survey_process()
+                      : Status::usage("the first communicator was on one host, and WORLD_SIZE told of no other");
+  obstacle_ = found.status();
+  if (found.ok()) survey_ = *found;
+  return found;
+}
+
+void ProcessNetwork::install() {
+  if (survey_.has_value() && !std::exchange(is_installed_, true)) (*nccl::NetPlugin::get())->install(*survey_);
+}
+
+RealComm::Network ProcessNetwork::with_plugin() {
+  const std::lock_guard lock(mutex_);
+  --choosing_;
+  install();
+  (*nccl::NetPlugin::get())->wrap_connections(obstacle_.ok());
+  note_net_plugin_in_use();
+  return survey_.has_value() && survey_->wraps ? RealComm::Network() : RealComm::Network{nccl::kPluginName, true};
+}
+
+RealComm::Network ProcessNetwork::without_plugin(const std::string& why, const std::string& programs_name) {
+  const std::lock_guard lock(mutex_);
+  if (!why.empty() && obstacle_.ok()) obstacle_ = Status::usage(why);
+  // Another thread may have offered the plugin to its ranks already.
+  if (--choosing_ > 0 || obstacle_.ok()) install();
+  if (!survey_.has_value() || !is_installed_) return {"", is_named_by_user_};
+  if (!obstacle_.ok()) (*nccl::NetPlugin::get())->wrap_connections(false);
+  return {survey_->wraps || !programs_name.empty() ? "" : survey_->network};
+}
+
+}  // namespace theseus
