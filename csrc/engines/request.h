@@ -12,7 +12,6 @@
 #include "ranks/calls/arguments.h"
 #include "ranks/calls/binding.h"
 #include "ranks/calls/telemetry.h"
-#include "select/balance/rail_program.h"
 
 namespace theseus {
 
@@ -38,7 +37,6 @@ struct Request {
   bool timed = false;
   size_t padded_count = 0;
   void* stream = nullptr;
-  std::shared_ptr<const RailShares> rail_shares = nullptr;  // set: the real NCCL runs it as a rail program
   // Pins `parts`, and is released under the communicator's lock. A request that completes before the resource tree is
   // used again needs none.
   std::optional<ResourceTree::Lease> lease = std::nullopt;

@@ -69,7 +69,6 @@ Adaptation::Adaptation(const CommId& communicator, int rank, const std::vector<P
                        PlanCheck fits)
     : communicator_(communicator),
       rank_(rank),
-      spans_hosts_(summary_of(topology).hosts > 1),
       schedules_(std::make_shared<Schedules>(rank, topology, dependable_slots(peers), std::move(fits))),
       outage_(static_cast<int>(peers.size())) {}
 
@@ -107,10 +106,7 @@ void Adaptation::check_progress() {
   outage_.update(stands_still ? "a rank does not answer an agreement over the NICs of THESEUS_NICS" : "");
 }
 
-void Adaptation::log_grew() {
-  schedules_->learn();
-  sees_slow_nic_ = spans_hosts_ && JobLog::instance().nic_health()->has_slow_nic();
-}
+void Adaptation::log_grew() { schedules_->learn(); }
 
 Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator, int rank,
                                                       const std::vector<Peer>& peers, const Topology& topology,
@@ -123,7 +119,7 @@ Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator
   JobLog::instance().start();
   JobLog::instance().listen(own);
   own->log_grew();
-  if (is_successor && own->spans_hosts_) await_first_preparation();
+  if (is_successor && summary_of(topology).hosts > 1) await_first_preparation();
   // A peer's first message may arrive before open() returns. Its handler waits for this lock.
   const std::lock_guard lock(own->mutex_);
   Result<std::unique_ptr<AgreementLinks>> links =
@@ -139,8 +135,6 @@ Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator
   const auto sender_of = [raw = own->links_.get()](AgreementLinks::Kind kind) {
     return [raw, kind](int to, std::string bytes) { raw->send(to, kind, std::move(bytes)); };
   };
-  own->bulletin_ = std::make_unique<Bulletin>(own->neighbours_, static_cast<uint32_t>(peers.size()) + 3,
-                                              sender_of(AgreementLinks::Kind::Bulletin));
   own->counts_ = std::make_unique<CountExchange>(topology, rank, sender_of(AgreementLinks::Kind::Counts));
   if (host_ports != nullptr && !fails_open) {
     Result<Mailboxes> opened = Mailboxes::open(*host_ports, own->neighbours_);
@@ -235,7 +229,6 @@ void Adaptation::receive(int from, AgreementLinks::Kind kind, const std::string&
       if (membership != nullptr) membership->receive(from, bytes);
       return;
     }
-    case AgreementLinks::Kind::Bulletin: return bulletin_->receive(from, bytes);
     case AgreementLinks::Kind::Counts: return counts_->receive(from, bytes);
     case AgreementLinks::Kind::Agreement:
       poll();  // a mailbox may hold the decision after which agreements float
@@ -303,7 +296,7 @@ void Adaptation::unlock_and_flush(std::unique_lock<std::mutex>& lock) {
 }
 
 void Adaptation::propose() {
-  if (!machine_->floats() || !(is_kept_active_ || installed_slow_nic_ || has_reason_to_adapt())) return;
+  if (!machine_->floats() || !(is_kept_active_ || sees_published())) return;
   if (has_new_times_ || static_cast<double>(now_ns() - offered_ns_) / 1e9 >= kAheadSeconds)
     after_step(machine_->propose());
 }
@@ -398,7 +391,6 @@ void Adaptation::install_candidate(const Decision& decision) {
     if (next.snapshot.log_id != installed_.log_id) hooks_ = {};  // attribute ids last only as long as the log
   }
   installed_ = std::move(next.snapshot);
-  installed_slow_nic_ = spans_hosts_ && installed_health(installed_).has_slow_nic();
   if (next.schedules != installed_schedules_) {
     for_trial_.reset();
     published_.reset();

@@ -25,7 +25,6 @@
 #include "context/agreement.h"
 #include "context/hooks.h"
 #include "hot_swap/agreement_links.h"
-#include "hot_swap/bulletin.h"
 #include "hot_swap/context_state.h"
 #include "hot_swap/count_exchange.h"
 #include "hot_swap/job_log.h"
@@ -54,12 +53,12 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   // For one that did not start so; it takes effect after the next agreement. All ranks call it.
   void fail_open();
   bool fails_open() const { return fails_open_; }
-  // Requests run plans or relays, so it follows the context even while the job is healthy.
+  // Requests run plans or relays, so it follows the context even while no schedule is published.
   void keep_active() { is_kept_active_ = true; }
   // Whether the tuner needs agreed_time_us() to advance. Floating agreements otherwise leave it, unless a policy may.
   void want_clock(bool wants) { tuner_wants_clock_ = wants; }
-  // Whether this rank has read of a slow NIC or a published schedule, which other ranks may not have yet.
-  bool has_reason_to_adapt() const { return sees_slow_nic_ || schedules_->has_published(); }
+  // Whether this rank has read of a published schedule, which other ranks may not have yet.
+  bool sees_published() const { return schedules_->has_published(); }
   // The first request id for which arrive() must be called before the selection.
   uint64_t next_event() const { return next_event_; }
   // Does what is due before `request`: joins an agreement, waits for one, or installs one. `pause` is called between
@@ -94,8 +93,6 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   void close();
 
   ContextState state() const;
-  // It has a key for each rank, and three more.
-  Bulletin& bulletin() const { return *bulletin_; }
   CountExchange& counts() const { return *counts_; }
   // As in AgreementLinks.
   Status check_paths(double seconds) const { return links_->check_paths(seconds); }
@@ -140,16 +137,13 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
 
   const CommId communicator_;
   const int rank_;
-  const bool spans_hosts_;
   const std::shared_ptr<Schedules> schedules_;
   std::vector<int> neighbours_;
   std::unique_ptr<AgreementLinks> links_;
-  std::unique_ptr<Bulletin> bulletin_;
   std::unique_ptr<CountExchange> counts_;
   Mailboxes mailboxes_;                     // empty unless all ranks share one host
   std::shared_ptr<Membership> membership_;  // null without an agent
   std::atomic<bool> fails_open_{false};
-  std::atomic<bool> sees_slow_nic_{false};
   std::atomic<bool> tuner_wants_clock_{false};
   EventLoop::TimerId progress_timer_ = 0;
   OutageNotice outage_;  // for the watch thread
@@ -177,7 +171,6 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   // Under the communicator's lock.
   uint64_t next_event_ = 1;
   bool is_kept_active_ = false;
-  bool installed_slow_nic_ = false;
   Snapshot installed_;
   LoadedSchedules installed_schedules_;
   std::bitset<kCollectives> for_trial_;

@@ -20,7 +20,7 @@ namespace theseus {
 
 class AgreementLinks {
  public:
-  enum class Kind : uint32_t { Agreement = 1, Member = 2, Wake = 3, Bulletin = 4, Counts = 5 };
+  enum class Kind : uint32_t { Agreement = 1, Member = 2, Wake = 3, Counts = 5 };
   // On the watch thread.
   using Receive = std::function<void(int from, Kind kind, std::string bytes)>;
 

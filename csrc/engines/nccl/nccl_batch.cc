@@ -23,9 +23,8 @@ void NcclBatch::add(const CheckedCollective& collective, const Request& request)
            collective.op);
   const BufferShape shape = buffer_shape(call.collective, parts_.team.ranks, call.root, parts_.team.rank);
   const auto blocks = static_cast<size_t>(std::max(shape.input_blocks, shape.output_blocks));
-  rail_shares_ = request.rail_shares;
   records_.push_back({call.collective, blocks * call.count * size_of(call.type), request.signature().request,
-                      (on_rails() ? nccl_rails_variant() : real_nccl_variant()).name, request.timed});
+                      real_nccl_variant().name, request.timed});
 }
 
 void NcclBatch::add(const PointToPointCall& call, const Request& /*request*/) {
@@ -56,7 +55,6 @@ void NcclBatch::add(const CheckedAllToAllV& call, const Request& request) {
 }
 
 Status NcclBatch::submit(const Check& check) {
-  if (on_rails()) return engine_.rails()->run(calls_.front().first, calls_.front().second, *rail_shares_, check);
   if (relays_ != nullptr) return engine_.relays().run(*relays_, *all_to_all_, check);
   for (const auto& [call, op] : calls_) THESEUS_TRY(comm_.submit(call, op));
   return {};

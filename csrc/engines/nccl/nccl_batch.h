@@ -18,8 +18,6 @@ class NcclBatch {
   void add(const Request& request);
   // Whether the tuner waits for the duration of its one call.
   bool timed() const { return !records_.empty() && records_.front().timed; }
-  // Whether its one call is a rail program, which makes groups of its own and so runs without other batches.
-  bool on_rails() const { return rail_shares_ != nullptr; }
 
   // Queues the batches, each of another communicator or rank, in one group of the real NCCL. An error of `check`
   // ends the wait for a non-blocking communicator.
@@ -42,8 +40,7 @@ class NcclBatch {
   const CommParts& parts_;
   std::vector<RealComm::Submission> calls_;
   std::vector<CallRecord> records_;
-  std::vector<void*> streams_;  // each once
-  std::shared_ptr<const RailShares> rail_shares_;
+  std::vector<void*> streams_;                  // each once
   std::shared_ptr<const RelayProgram> relays_;  // set: it runs `all_to_all_`, and the batch is the only one
   const CheckedAllToAllV* all_to_all_ = nullptr;
 };

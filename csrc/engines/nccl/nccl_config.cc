@@ -53,8 +53,4 @@ std::shared_ptr<const void> config_with_class(const std::shared_ptr<const void>&
   return changed_config(given, &ConfigWithClass::traffic_class, traffic_class);
 }
 
-std::shared_ptr<const void> non_blocking_config(const std::shared_ptr<const void>& given) {
-  return changed_config(given, &ConfigWithClass::blocking, 0);
-}
-
 }  // namespace theseus

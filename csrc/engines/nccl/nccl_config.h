@@ -8,6 +8,5 @@ namespace theseus {
 inline constexpr unsigned kFirstWithClass = 22600;  // the release that has trafficClass
 
 std::shared_ptr<const void> config_with_class(const std::shared_ptr<const void>& given, int traffic_class);
-std::shared_ptr<const void> non_blocking_config(const std::shared_ptr<const void>& given);
 
 }  // namespace theseus

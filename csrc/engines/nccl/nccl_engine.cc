@@ -2,37 +2,15 @@
 
 namespace theseus {
 
-// The kernels of one communicator may be queued behind those of another, so all aborts begin before any is awaited.
-NcclEngine::~NcclEngine() { abort_work(); }
-
-void NcclEngine::abort_work() {
-  comm_->begin_abort();
-  if (rails() != nullptr) rails()->begin_abort();
-}
+// NCCL's kernels may still use the relays' memory and the trace's events, which go before the communicator.
+NcclEngine::~NcclEngine() { comm_->begin_abort(); }
 
 DeviceBytes NcclEngine::device_bytes() const {
   constexpr int kSuspendable = 0, kPersistent = 2;  // ncclCommMemStat_t
-  std::vector<RealComm*> comms = rails() == nullptr ? std::vector<RealComm*>() : rails()->in_use();
-  comms.push_back(comm_.get());
-  DeviceBytes bytes{.persistent = relays_.scratch_bytes() + (rails() == nullptr ? 0 : rails()->scratch_bytes())};
-  for (RealComm* comm : comms) {
-    bytes.suspendable += comm->memory_statistic(kSuspendable);
-    bytes.persistent += comm->memory_statistic(kPersistent);
-  }
+  DeviceBytes bytes;
+  bytes.suspendable = comm_->memory_statistic(kSuspendable);
+  bytes.persistent = comm_->memory_statistic(kPersistent) + relays_.scratch_bytes();
   return bytes;
-}
-
-Status NcclEngine::async_error() const {
-  THESEUS_TRY(comm_->async_error());
-  return rails() == nullptr ? Status() : rails()->async_error();
-}
-
-Status NcclEngine::on_each(Status (RealComm::*call)()) {
-  if (rails() != nullptr) {
-    THESEUS_TRY(rails()->wait());
-    for (RealComm* comm : rails()->in_use()) THESEUS_TRY((comm->*call)());
-  }
-  return (*comm_.*call)();
 }
 
 Status NcclEngine::begin_launch(std::span<void* const> streams, const std::vector<CallRecord>& calls) {
@@ -62,14 +40,6 @@ bool NcclEngine::can_time(void* stream) const {
   const Result<cuda::Capture> capture =
       (*cuda::driver())->capture(comm_->place().device, static_cast<cuda::Stream>(stream));
   return !capture.ok() || capture->state == cuda::Capture::State::None;  // a failure is for the launch to report
-}
-
-std::optional<Status> NcclEngine::create_rails(Bulletin& bulletin) {
-  if (owned_rails_ == nullptr) {
-    owned_rails_ = std::make_unique<NcclRails>(**cuda::driver(), parts_->team, comm_->place(), bulletin);
-    rails_ = owned_rails_.get();
-  }
-  return owned_rails_->outcome();
 }
 
 }  // namespace theseus

@@ -1,11 +1,9 @@
 // The engine that hands requests to the real NCCL, in batches (nccl_batch.h).
 #pragma once
 
-#include <atomic>
 #include <memory>
 
 #include "engines/device_trace.h"
-#include "engines/nccl/nccl_rails.h"
 #include "engines/nccl/nccl_relays.h"
 #include "engines/stream_engine.h"
 
@@ -20,14 +18,14 @@ class NcclEngine final : public Engine {
   NcclEngine(const NcclEngine&) = delete;
   NcclEngine& operator=(const NcclEngine&) = delete;
 
-  void abort_work() override;
+  void abort_work() override { comm_->begin_abort(); }
   DeviceBytes device_bytes() const override;
-  Status suspend() override { return on_each(&RealComm::suspend); }
-  Status resume() override { return on_each(&RealComm::resume); }
+  Status suspend() override { return comm_->suspend(); }
+  Status resume() override { return comm_->resume(); }
   // These three are as in RealComm.
-  Status async_error() const;
-  Status finalize() { return on_each(&RealComm::finalize); }
-  Status destroy() { return on_each(&RealComm::destroy); }
+  Status async_error() const { return comm_->async_error(); }
+  Status finalize() { return comm_->finalize(); }
+  Status destroy() { return comm_->destroy(); }
 
   RealComm& comm() const { return *comm_; }
   const CommParts& parts() const { return *parts_; }
@@ -40,17 +38,12 @@ class NcclEngine final : public Engine {
   Status begin_launch(std::span<void* const> streams, const std::vector<CallRecord>& calls);
   Status end_launch(std::span<void* const> streams);
 
-  // --- Healing, for a communicator that works on GPUs.
+  // --- Relays, for a communicator that works on GPUs.
   // As in StreamEngine.
   bool can_time(void* stream) const;
-  // The first call starts the creation, and is collective. Returns NcclRails::outcome().
-  std::optional<Status> create_rails(Bulletin& bulletin);
-  // Null until then. From any thread.
-  NcclRails* rails() const { return rails_.load(std::memory_order_acquire); }
   NcclRelays& relays() { return relays_; }
 
  private:
-  Status on_each(Status (RealComm::*call)());
   void begin_timing(cuda::Stream stream, const std::vector<CallRecord>& calls);
 
   const std::unique_ptr<RealComm> comm_;
@@ -59,8 +52,6 @@ class NcclEngine final : public Engine {
   std::unique_ptr<DeviceTrace> trace_;  // null with `kernels_`, which has its own, and until a call is timed
   bool timing_ = false;                 // between begin_launch() and end_launch()
   NcclRelays relays_{*comm_};
-  std::unique_ptr<NcclRails> owned_rails_;
-  std::atomic<NcclRails*> rails_{nullptr};
 };
 
 }  // namespace theseus

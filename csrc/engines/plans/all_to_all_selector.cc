@@ -6,7 +6,7 @@
 #include "base/notice.h"
 #include "engines/plans/engine_rules.h"
 #include "select/balance/count_tally.h"
-#include "select/balance/rail_program.h"
+#include "select/balance/relay_program.h"
 
 namespace theseus {
 namespace {

@@ -65,8 +65,9 @@ class PlanProofs {
   // one, no plan is admitted.
   bool has_banned() const { return has_banned_; }
 
-  // These three are as in RailsPreparation.
+  // At any time. Returns whether there is a new outcome to offer.
   bool poll();
+  // These two are as in Preparation.
   void offer(TrialTimes& times) const;
   void follow(const TrialTimes& agreed);
   // Drops the proofs that are not launched yet, with their memory. They begin again when they are needed.

@@ -16,8 +16,7 @@ namespace {
 
 // In reports; no plan has them.
 constexpr uint64_t kNcclTag = UINT64_MAX;
-constexpr uint64_t kNcclRailsTag = UINT64_MAX - 1;
-constexpr uint64_t kNcclRelayTag = UINT64_MAX - 2;
+constexpr uint64_t kNcclRelayTag = UINT64_MAX - 1;
 
 }  // namespace
 
@@ -132,15 +131,8 @@ Result<PlanSelector::Selected> PlanSelector::select(const CollectiveCall& call, 
 }
 
 PlanSelector::Selected PlanSelector::select_on_nccl(const CollectiveCall& call, const ResolvedOp& op, uint64_t id) {
-  const PlanTuner::Call asked{policy_request(call, op.announced), op.scaled, op.divide, -1, id, true, false};
-  note_missed_schedule(asked.request, id);
-  Pick picked;
-  if (tuner_->tunes(asked)) {
-    const PlanTuner::Pick tuned = tuner_->pick(asked, can_time_nccl_(call.stream));
-    picked.timed = tuned.timed;
-    picked.on_rails = tuned.variant != nullptr;
-  }
-  return report(call, op, picked, {}, id);
+  note_missed_schedule(policy_request(call, op.announced), id);
+  return report(call, op, Pick{}, {}, id);
 }
 
 // The healer's schedules come unasked, so they start no kernels.
@@ -182,23 +174,17 @@ RelayChoice PlanSelector::select_relays(const AllToAllChoice& choice, const Agre
           relays || tuned.racing};
 }
 
-void PlanSelector::use_nccl(RailsPreparation::Steps steps, std::function<bool(void*)> can_time) {
-  tuner_->use_rails(std::move(steps));
-  can_time_nccl_ = std::move(can_time);
-}
-
 PlanSelector::Selected PlanSelector::report(const CollectiveCall& call, const ResolvedOp& op, const Pick& picked,
                                             ResourceTree::Lease lease, uint64_t id) {
   Selection selection = describe(call, op, picked);
   SelectionTable::Choice reported{kNcclTag, real_nccl_variant().name, ScheduleOrigin::BuiltIn};
-  if (picked.on_rails) reported = {kNcclRailsTag, nccl_rails_variant().name, ScheduleOrigin::BuiltIn};
   if (const KnownPlan* const plan = picked.plan) {
     selection.trail = lease.trail();
     selection.parts = lease.parts();
     reported = {plan->tag, plan->label, plan->origin, selection.try_shared};
   }
   telemetry_.report_selection(call.collective, total_bytes(call), reported, id);
-  return {selection, std::move(lease), picked.on_rails ? tuner_->rail_shares() : nullptr};
+  return {selection, std::move(lease)};
 }
 
 // The longest call of a size class needs the most memory.
@@ -230,7 +216,7 @@ Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const 
   if (const std::optional<Pick> meanwhile = await_proof(call, op, *selected)) return *meanwhile;
   PlanTuner::Pick tuned;
   // A policy that follows the request counter leaves nothing to settle on.
-  PlanTuner::Call asked{request, op.scaled, op.divide, selected->schedule, id, nccl};
+  PlanTuner::Call asked{request, op.scaled, selected->schedule, id, nccl};
   if (tuner_ != nullptr && tuner_->tunes(asked) && selected->remembered) {
     asked.prepare = [&](const Variant& variant, int32_t schedule) {
       return prepare(call, op, plan_of_entrant(call, variant, schedule));
@@ -248,8 +234,7 @@ Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const 
   if (const int32_t schedule = tuned.variant != nullptr ? tuned.schedule : selected->schedule; schedule >= 0) {
     picked.plan = &plan_of_schedule(call, schedule, !tuned.known);
   } else if (tuned.variant != nullptr) {
-    picked.on_rails = *tuned.variant == nccl_rails_variant();
-    if (picked.on_rails || *tuned.variant == real_nccl_variant()) return picked;
+    if (*tuned.variant == real_nccl_variant()) return picked;
     picked.plan = &plan_of_variant(call, *tuned.variant);
   } else if (!nccl) {
     picked.plan = &plan_of_choice(call, tuned.choice != nullptr ? *tuned.choice : choose_algorithm(call),
@@ -377,16 +362,12 @@ Explanation PlanSelector::explain(const CollectiveCall& call, uint64_t id) const
   for (const Candidate& candidate : choice.candidates) {
     explanation.candidates.push_back({candidate.algorithm, candidate.usable, candidate.score, candidate.reason});
   }
-  if (tuner_ != nullptr) tuner_->explain({request, false, false, selected, id, nccl}, choice, explanation);
+  if (tuner_ != nullptr) tuner_->explain({request, false, selected, id, nccl}, choice, explanation);
   if (nccl && proofs_->has_banned()) {
     explanation.chosen = real_nccl_variant().name;
     explanation.reason = "Theseus's kernels gave a wrong result on test data";
   }
   return explanation;
-}
-
-void PlanSelector::explain_on_nccl(const CollectiveCall& call, uint64_t id, Explanation& explanation) const {
-  tuner_->explain({policy_request(call, RedOp::Sum), false, false, -1, id, true, false}, {}, explanation);
 }
 
 }  // namespace theseus

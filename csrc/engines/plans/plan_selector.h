@@ -8,12 +8,10 @@
 #include "engines/plans/plan_info.h"
 #include "engines/plans/plan_proofs.h"
 #include "engines/plans/plan_store.h"
-#include "engines/plans/preparation.h"
 #include "engines/plans/selection_cache.h"
 #include "engines/plans/tuning_store.h"
 #include "hot_swap/adaptation.h"
 #include "ranks/calls/telemetry.h"
-#include "select/balance/rail_program.h"
 #include "select/cost/choose.h"
 
 namespace theseus {
@@ -43,8 +41,7 @@ class PlanSelector {
 
   struct Selected {
     Selection selection;
-    ResourceTree::Lease lease;                                // pins the resources
-    std::shared_ptr<const RailShares> rail_shares = nullptr;  // set: the real NCCL runs a rail program
+    ResourceTree::Lease lease;  // pins the resources
     std::vector<DueProof> proofs = {};
   };
   // For a checked call with a count above 0, as request `id`. Builds or migrates the plan's resources.
@@ -54,8 +51,6 @@ class PlanSelector {
   // The same for an uneven all-to-all. `allocate`: what prepares this rank for relays.
   RelayChoice select_relays(const AllToAllChoice& choice, const AgreedCounts& counts, uint64_t id, bool on_nccl,
                             const std::function<Status()>& allocate);
-  // Lets the real NCCL run healed plans. `can_time`: as in Settings, for its calls.
-  void use_nccl(RailsPreparation::Steps steps, std::function<bool(void*)> can_time);
   // As in DataPath.
   const std::string& missed_schedule() const { return missed_schedule_; }
   void release_prepared();
@@ -67,8 +62,6 @@ class PlanSelector {
 
   // Needs the communicator's lock only where there is an adaptation.
   Explanation explain(const CollectiveCall& call, uint64_t id) const;
-  // Adds what the tuner knows of the calls of select_on_nccl().
-  void explain_on_nccl(const CollectiveCall& call, uint64_t id, Explanation& explanation) const;
 
  private:
   struct Pick {
@@ -76,7 +69,6 @@ class PlanSelector {
     bool cacheable = true;            // the next equal call gets the same plan
     bool may_share = false;           // SharedExecution may bypass the plan
     bool timed = false;
-    bool on_rails = false;  // of the real NCCL
   };
   Selected report(const CollectiveCall& call, const ResolvedOp& op, const Pick& picked, ResourceTree::Lease lease,
                   uint64_t id);
@@ -105,7 +97,6 @@ class PlanSelector {
   const Forced forced_;
   const Lowering lowering_;
   const std::function<bool(void*)> can_time_;
-  std::function<bool(void*)> can_time_nccl_;
   Adaptation* const adaptation_;
   PlanStore& store_;
   ResourceTree& resources_;

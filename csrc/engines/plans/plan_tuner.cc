@@ -4,7 +4,6 @@
 #include <set>
 
 #include "base/log.h"
-#include "engines/plans/engine_rules.h"
 #include "engines/plans/plan_store.h"
 #include "schedule/places.h"
 
@@ -34,11 +33,6 @@ uint64_t PlanTuner::least_speed() const { return speeds_.empty() ? NicHealth::kF
 
 Admission PlanTuner::admit(size_t entrant, const Call& call, const Options& options) {
   const Variant& variant = options.tracked->study.summary().entrants[entrant].variant;
-  if (variant == nccl_rails_variant()) {
-    const Preparation& step = rails_->advance(rounds_);
-    offer_outcomes();
-    return step.admission();
-  }
   const bool on_gpu = summary_.gpu.present || variant == nccl_relay_variant();
   if (entrant == 0 || variant == real_nccl_variant() || !on_gpu || judges_healing(call)) return Admission::Granted;
   if (call.admit && proofs_->has_banned()) return Admission::Refused;
@@ -59,8 +53,7 @@ Admission PlanTuner::admit(size_t entrant, const Call& call, const Options& opti
 }
 
 void PlanTuner::offer_outcomes() {
-  const bool of_rails = rails_ != nullptr && rails_->poll();
-  if ((proofs_ != nullptr && proofs_->poll()) || of_rails) offer_times();
+  if (proofs_ != nullptr && proofs_->poll()) offer_times();
 }
 
 void PlanTuner::release_prepared() {
@@ -75,8 +68,6 @@ Study::Turn PlanTuner::turn_of(const Call& call, const Options& options, bool ma
   const auto usable = [&](size_t entrant) {
     const Variant& variant = study.summary().entrants[entrant].variant;
     if (entrant != 0 && variant.published && !options.schedules.contains(entrant)) return false;
-    // A graph would keep the shares of its capture for good.
-    if (variant == nccl_rails_variant() && !(options.rails && may_try)) return false;
     const Admission admission = admit(entrant, call, options);
     if (admission == Admission::Pending) preparing = entrant;
     return admission == Admission::Granted;
@@ -113,7 +104,7 @@ PlanTuner::Pick PlanTuner::pick(const Call& call, bool may_try) {
     picked.timed = true;
   }
   // The last request of a watch leaves the study idle, but is not like the next one.
-  picked.settled = study.is_idle() && left == 0 && !preparing.has_value() && !options.rails;
+  picked.settled = study.is_idle() && left == 0 && !preparing.has_value();
   picked.known = study.settled() && options.tracked->was_watched;
   picked.racing = !study.settled();
   if (turn.entrant == 0 && !is_healed(call)) return picked;
@@ -148,7 +139,6 @@ void PlanTuner::offer_times() {
     if (tracked.study.awaits_times()) times.emplace_back(tracked.study.times()).round = tracked.round;
     for (const auto& [entrant, preparation] : tracked.preparations) preparation.offer(times);
   }
-  if (rails_ != nullptr) rails_->offer(times);
   if (proofs_ != nullptr) proofs_->offer(times);
   std::ranges::sort(times, {}, &RoundTimes::round);
   times.resize(std::min(times.size(), kMostRoundsInOffer));
@@ -224,7 +214,6 @@ void PlanTuner::follow_clock(uint64_t time_us) {
 }
 
 void PlanTuner::follow_agreed(const TrialTimes& agreed) {
-  if (rails_ != nullptr) rails_->follow(agreed);
   if (proofs_ != nullptr) proofs_->follow(agreed);
   for (auto& [key, tracked] : studies_) {
     for (auto& [entrant, preparation] : tracked.preparations) preparation.follow(agreed);
@@ -247,11 +236,9 @@ std::vector<uint64_t> PlanTuner::nic_speeds() const {
   return speeds;
 }
 
-// A rail program that has not lost follows new speeds of the same NICs. Their estimates can change every few calls, and
+// Relays that have not lost follow new speeds of the same NICs. Their estimates can change every few calls, and
 // a race that began again each time would never end.
 void PlanTuner::follow_health() {
-  const uint64_t nic_rate = installed_nic_rate(adaptation_.installed());
-  if (shares_ != nullptr) shares_ = std::make_shared<const RailShares>(RailShares{shares_->weights, nic_rate});
   NicHealth health = installed_health(adaptation_.installed());
   if (health == health_) return;
   health_ = std::move(health);
@@ -260,23 +247,14 @@ void PlanTuner::follow_health() {
   if (speeds_ == before) return;
   const double slowdown = least_before / static_cast<double>(least_speed());
   unhealed_.scale(std::min(slowdown, 1.0));
-  const Result<std::vector<uint64_t>> shares = has_shared_process(team_)
-                                                   ? Status::usage("a process has several of its ranks")
-                                                   : rail_weights(team_.topology, health_);
-  shares_ = shares.ok() ? std::make_shared<const RailShares>(RailShares{*shares, nic_rate}) : nullptr;
-  refusal_ = shares.status().message();
   const auto is_slow = [](uint64_t speed) { return speed < NicHealth::kFullSpeed; };
-  const bool same_nics = shares.ok() && std::ranges::equal(before, speeds_, {}, is_slow, is_slow);
+  const bool same_nics = std::ranges::equal(before, speeds_, {}, is_slow, is_slow);
   std::erase_if(studies_, [&](const auto& entry) {
     if (entry.second.fault.has_value()) return false;
     const StudySummary& summary = entry.second.study.summary();
-    const auto rails = std::ranges::find_if(summary.entrants, is_balanced, &Entrant::variant);
-    return !same_nics || rails == summary.entrants.end() || rails->standing == Standing::Slower;
+    const auto relays = std::ranges::find_if(summary.entrants, is_balanced, &Entrant::variant);
+    return !same_nics || relays == summary.entrants.end() || relays->standing == Standing::Slower;
   });
-  for (auto& [key, tracked] : studies_) {
-    if (!has_plans(tracked.study.summary().collective)) continue;  // its sizes follow the speeds
-    if (!tracked.fault.has_value()) tracked.study.scale_time(0, slowdown);
-  }
 }
 
 // A context changes often, by its attributes, and may hold thousands of schedules. So they are read only for a study.

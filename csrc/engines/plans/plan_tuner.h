@@ -4,9 +4,8 @@
 // With THESEUS_TUNE, the entrants are the built-in algorithms and all usable schedules. Without it, only schedules that
 // were published for trial (is_for_trial) race against what would run anyway.
 //
-// Where the communicator has the real NCCL, that is the entrant to beat, also for healed plans: the healer's schedules,
-// and NCCL's own rail and relay programs. Elsewhere a healing schedule runs at once, and is judged against the built-in
-// algorithm meanwhile.
+// Where the communicator has the real NCCL, that is the entrant to beat, also for the healer's schedules and for
+// relays. Elsewhere a healing schedule runs at once, and is judged against the built-in algorithm meanwhile.
 //
 // On a GPU, an entrant runs only once all ranks have prepared it and it has proved its result.
 //
@@ -14,6 +13,7 @@
 // A settled choice is watched by the agreements' clock, which is equal on all ranks.
 #pragma once
 
+#include <functional>
 #include <map>
 #include <memory>
 #include <optional>
@@ -27,7 +27,7 @@
 #include "engines/plans/unhealed_times.h"
 #include "hot_swap/adaptation.h"
 #include "ranks/calls/telemetry.h"
-#include "select/balance/rail_program.h"
+#include "select/balance/nic_health.h"
 #include "select/cost/choose.h"
 #include "select/tuning/healed_fault.h"
 #include "select/tuning/study.h"
@@ -44,14 +44,9 @@ class PlanTuner {
   PlanTuner(const PlanTuner&) = delete;
   PlanTuner& operator=(const PlanTuner&) = delete;
 
-  void use_rails(RailsPreparation::Steps steps) {
-    rails_ = std::make_unique<RailsPreparation>(team_.rank, std::move(steps));
-  }
-
   struct Call {
     PolicyRequest request;
     bool scaled = false;    // see ResolvedOp
-    bool divides = false;   // likewise
     int32_t schedule = -1;  // the one that would run without the tuner; -1: a built-in algorithm
     uint64_t id = 0;
     bool nccl = false;    // the real NCCL may run it, and does without the tuner unless there is a schedule
@@ -66,9 +61,6 @@ class PlanTuner {
   bool always_times(uint64_t bytes) const {
     return !summary_.gpu.present && summary_.hosts > 1 && bytes >= UnhealedTimes::kLeastBytes;
   }
-  bool has_slow_nic() const { return !speeds_.empty(); }
-  // Of the variant nccl_rails_variant().
-  const std::shared_ptr<const RailShares>& rail_shares() const { return shares_; }
 
   struct Pick {
     const Variant* variant = nullptr;  // null: what would run without the tuner. Valid until the next call
@@ -88,7 +80,7 @@ class PlanTuner {
   // After an agreement: ends the rounds that it has decided, and begins the watches that are due. Returns whether
   // selections that were settled are no longer.
   bool follow_times();
-  // Passes new outcomes of preparations and proofs to the agreement.
+  // Passes new outcomes of proofs to the agreement.
   void offer_outcomes();
   // Lets what was prepared be evicted.
   void release_prepared();
@@ -119,7 +111,6 @@ class PlanTuner {
     double weight = 1;                    // see Study::next
     std::map<size_t, int32_t> schedules;  // by entrant: the published ones that can run the call
     Choice choice = {};
-    bool rails = false;  // the rail program can
   };
   using CallKey = std::tuple<Collective, uint64_t, DataType, RedOp, int, bool, bool>;
   struct Timing {
@@ -140,7 +131,6 @@ class PlanTuner {
   bool judges_healing(const Call& call) const { return !call.nccl && is_healed(call); }
   Options options_of_healing(const Call& call, const Choice& choice, const StudyKey& key);
   bool races_healing(const Call& call) const;
-  bool can_use_rails(const Call& call) const;
 
   // Takes the steps that the entrant needs before it may run the call.
   Admission admit(size_t entrant, const Call& call, const Options& options);
@@ -170,10 +160,7 @@ class PlanTuner {
   PlanProofs* const proofs_;
 
   NicHealth health_;
-  std::vector<uint64_t> speeds_;              // of this communicator's NICs; empty: all are healthy
-  std::shared_ptr<const RailShares> shares_;  // null: all are healthy, or `refusal_` says why not
-  std::string refusal_;
-  std::unique_ptr<RailsPreparation> rails_;  // null without the real NCCL
+  std::vector<uint64_t> speeds_;  // of this communicator's NICs; empty: all are healthy
   std::map<StudyKey, Tracked> studies_;
   std::map<CallKey, Options> options_;  // a cache
   std::map<uint32_t, Timing> timings_;  // by request: trials whose time is not known yet

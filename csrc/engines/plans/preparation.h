@@ -2,7 +2,6 @@
 // in the agreement, as a round of the tuner with one time: 0 for success and 1 for failure.
 #pragma once
 
-#include <functional>
 #include <optional>
 #include <utility>
 
@@ -52,33 +51,5 @@ class Preparation {
 
 // Tells the user, unless the failure is that of another rank.
 void warn_of_preparation(int rank, const Variant& variant, const Status& failure);
-
-// The two preparations of the real NCCL's rail programs, which all studies of a communicator share.
-class RailsPreparation {
- public:
-  // See engines/nccl/nccl_rails.h.
-  struct Steps {
-    std::function<std::optional<Status>()> create;  // starts it, or asks again; nothing while it is under way
-    std::function<Status()> connect;
-    std::function<void()> release;
-  };
-  RailsPreparation(int rank, Steps steps) : rank_(rank), steps_(std::move(steps)) {}
-
-  // At the same calls on all ranks: begins the step that is due, as the round after `rounds`. Returns the latest step.
-  const Preparation& advance(uint64_t& rounds);
-  // At any time. Returns whether there is a new outcome to offer.
-  bool poll();
-  void offer(TrialTimes& times) const;
-  void follow(const TrialTimes& agreed);
-
- private:
-  void finish(const Status& outcome);
-
-  const int rank_;
-  const Steps steps_;
-  std::optional<Preparation> step_;
-  bool connects_ = false;  // `step_` is the second
-  bool is_offered_ = true;
-};
 
 }  // namespace theseus

@@ -1,11 +1,8 @@
 // The part of PlanTuner that finds a call's study, and enters the variants that may run the call.
 #include <algorithm>
 #include <bit>
-#include <mutex>
-#include <set>
 
 #include "base/env.h"
-#include "base/notice.h"
 #include "context/digest.h"
 #include "engines/plans/plan_tuner.h"
 #include "schedule/places.h"
@@ -22,15 +19,6 @@ std::optional<double> prediction_for(const Choice& choice, const std::string& al
   return found != choice.candidates.end() && found->usable ? std::optional(found->score) : std::nullopt;
 }
 
-void warn_of_refusal(const Team& team, const std::string& why) {
-  static std::mutex mutex;
-  static std::set<std::string>& said = *new std::set<std::string>;
-  const std::lock_guard lock(mutex);
-  if (team.rank != 0 || !said.insert(why).second) return;
-  warn_user("a NIC is slow, but the real NCCL gets no healed plan on a communicator of " + std::to_string(team.ranks) +
-            " ranks: " + why + ". The net plugin moves traffic off a slow NIC without one (NCCL_NET_PLUGIN=theseus)");
-}
-
 }  // namespace
 
 Variant PlanTuner::published_variant(const LoadedSchedule& schedule) {
@@ -45,16 +33,9 @@ bool PlanTuner::is_healed(const Call& call) const {
 
 bool PlanTuner::races_healing(const Call& call) const { return call.nccl && is_healed(call) && !has_dead_nic(); }
 
-// An average of integers would be rounded twice.
-bool PlanTuner::can_use_rails(const Call& call) const {
-  return call.nccl && has_slow_nic() && rails_ != nullptr &&
-         has_rail_program(call.request.collective, static_cast<size_t>(summary_.hosts)) &&
-         call.request.bytes >= kLeastRailProgramBytes && !call.divides;
-}
-
 bool PlanTuner::tunes(const Call& call) const {
-  if (can_use_rails(call) || races_healing(call) || judges_healing(call)) return true;
-  return call.kernels && (store_ != nullptr || adaptation_.has_trials(call.request.collective));
+  if (races_healing(call) || judges_healing(call)) return true;
+  return store_ != nullptr || adaptation_.has_trials(call.request.collective);
 }
 
 // Nothing: a healing schedule runs unjudged, because the real NCCL would hang on a dead NIC.
@@ -166,10 +147,7 @@ PlanTuner::Options PlanTuner::options_of(const Call& call, bool& reopened) {
   const bool was_settled = study.settled();
   Options options{&found->second, 1, {}, choice};
   options.weight = prediction_for(choice, choice.algorithm).value_or(1) / study.summary().entrants[0].predicted;
-  options.rails = can_use_rails(call) && shares_ != nullptr;
-  if (options.rails) study.enter(nccl_rails_variant(), 0);
   if (relays) study.enter(call.nccl ? nccl_relay_variant() : relay_variant(), 0);
-  if (can_use_rails(call) && !options.rails) warn_of_refusal(team_, refusal_);
   for (const ScheduleVerdict& verdict : adaptation_.explain(call.request, call.id)) {
     const bool is_wanted =
         store_ != nullptr || is_for_trial(verdict.name) || static_cast<int32_t>(verdict.schedule) == call.schedule;

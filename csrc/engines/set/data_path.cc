@@ -135,16 +135,11 @@ Status DataPath::start(const std::string& name, std::unique_ptr<TuningStore> tun
   return {};
 }
 
-void DataPath::use_nccl(NcclEngine& nccl) {
-  context_.adaptation()->fail_open();
-  selector_->use_nccl({[this, &nccl] { return nccl.create_rails(adaptation()->bulletin()); },
-                       [&nccl] { return nccl.rails()->connect(); }, [&nccl] { nccl.rails()->release(); }},
-                      [&nccl](void* stream) { return nccl.can_time(stream); });
-}
+void DataPath::use_nccl(NcclEngine& /*nccl*/) { context_.adaptation()->fail_open(); }
 
 bool DataPath::wants_relays() const {
   return streams_ != nullptr || parts_.team.tunes || selector_->all_to_all().is_relay_forced() ||
-         adaptation()->has_reason_to_adapt();
+         adaptation()->sees_published();
 }
 
 void DataPath::follow_context_from_now() {
@@ -189,7 +184,6 @@ Result<Request> DataPath::select(const CheckedCollective& collective) {
   Request request{.engine = selected.selection.on_nccl ? EngineKind::Nccl : kind(), .call = &collective};
   bind(call, selected.selection, request);
   request.lease = std::move(selected.lease);
-  request.rail_shares = std::move(selected.rail_shares);
   for (DueProof& due : selected.proofs) request.proofs.push_back(request_of_proof(std::move(due), request));
   if (streams_ != nullptr) THESEUS_TRY(streams_->prepare(request));
   return request;
@@ -197,10 +191,9 @@ Result<Request> DataPath::select(const CheckedCollective& collective) {
 
 Result<Request> DataPath::select_on_nccl(const CheckedCollective& collective) {
   THESEUS_TRY(handle_events());
-  PlanSelector::Selected selected = selector_->select_on_nccl(collective.call, collective.op, next_request_);
+  const PlanSelector::Selected selected = selector_->select_on_nccl(collective.call, collective.op, next_request_);
   Request request{.engine = EngineKind::Nccl, .call = &collective};
   bind(collective.call, selected.selection, request);
-  request.rail_shares = std::move(selected.rail_shares);
   return request;
 }
 
@@ -245,7 +238,7 @@ Status DataPath::start_group(Batch& batch) {
 }
 
 Result<AllToAllChoice> DataPath::begin_all_to_all(DataType type, bool voted) {
-  if (!voted || !adaptation()->has_reason_to_adapt()) follow_context_from_now();
+  if (!voted || !adaptation()->sees_published()) follow_context_from_now();
   THESEUS_TRY(handle_events());
   Result<AllToAllChoice> choice = selector_->all_to_all().select(type, next_request_, voted);
   if (!choice.ok()) return choice;

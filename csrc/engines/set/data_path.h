@@ -36,12 +36,12 @@ class DataPath {
   Status open_on_gpu(cuda::Driver& driver, int device, const Deadline& deadline);
   // `name`: for traces and the agent. `tuning` may be null.
   Status start(const std::string& name, std::unique_ptr<TuningStore> tuning);
-  // Lets the real NCCL's calls follow the context, and fails open. Needs an adaptation.
+  // The real NCCL runs calls, so the adaptation fails open. Needs an adaptation.
   void use_nccl(NcclEngine& nccl);
   // As in AllToAllSelector.
   bool use_votes(bool on_nccl) { return selector_->all_to_all().use_votes(on_nccl); }
   // Whether those votes are held now. Relays change the launches and the memory of a job that is only on the real NCCL,
-  // so there they need a setting, a slow NIC or a published schedule.
+  // so there they need a setting or a published schedule.
   bool wants_relays() const;
   // The first published schedule that a call of select_on_nccl() would have run on our kernels; empty: none.
   const std::string& missed_schedule() const { return selector_->missed_schedule(); }
@@ -93,9 +93,6 @@ class DataPath {
   Result<LoadedPlan> load_plan(const std::string& file);
   // Needs the lock only where there is an adaptation.
   Explanation explain(const CollectiveCall& call) const { return selector_->explain(call, next_request_); }
-  void explain_on_nccl(const CollectiveCall& call, Explanation& explanation) const {
-    selector_->explain_on_nccl(call, next_request_, explanation);
-  }
   void release_prepared() { selector_->release_prepared(); }
 
  private:

@@ -99,8 +99,7 @@ Status EngineSet::prepare_launch(const CheckedCollective& collective, const Requ
     std::call_once(warned, warn_user, "ncclAlltoAll in place on a GPU has undefined results, as it has with NCCL");
   }
   const auto event = static_cast<cuda::Event>(collective.options.launch_event);
-  const bool gets_options = request.engine == EngineKind::Nccl && request.rail_shares == nullptr;
-  if (event == nullptr || (gets_options && RealComm::records_launches())) return {};
+  if (event == nullptr || (request.engine == EngineKind::Nccl && RealComm::records_launches())) return {};
   const Result<cuda::Driver*> driver = cuda::driver();
   if (!driver.ok() || *driver == nullptr) return {};
   const Status recorded = (*driver)->record(device(), event, static_cast<cuda::Stream>(collective.call.stream));
@@ -149,11 +148,7 @@ Explanation EngineSet::explain(const CollectiveCall& call, std::unique_lock<Owne
   const GpuLibrary library = library_;
   const bool selects = library != GpuLibrary::Nccl && call.collective != Collective::AllToAllV;
   if (!selects && has_nccl(library) && last_on_gpu()) {
-    Explanation explanation{real_nccl_variant().name, "this communicator runs such calls on the real NCCL", {}};
-    if (!nccl_adapts_ || call.collective == Collective::AllToAllV) return explanation;
-    lock.lock();
-    path->explain_on_nccl(call, explanation);
-    return explanation;
+    return {real_nccl_variant().name, "this communicator runs such calls on the real NCCL", {}};
   }
   if (path->adaptation() != nullptr) lock.lock();
   return path->explain(call);

@@ -20,7 +20,7 @@ class GroupRun {
   Status add(const GroupMember& member, Request request) {
     for (Request& proof : request.proofs) THESEUS_TRY(job_for(member, proof.engine).batch->add(std::move(proof)));
     if (request.engine != Kind::Nccl) return job_for(member, request.engine).batch->add(std::move(request));
-    job_for(member, Kind::Nccl, request.timed || request.rail_shares != nullptr).nccl->add(request);
+    job_for(member, Kind::Nccl, request.timed).nccl->add(request);
     return {};
   }
 
@@ -77,15 +77,13 @@ class GroupRun {
     const CommParts& parts() const { return path->parts(); }
   };
   static bool is_ours(const Job& job) { return job.kind != Kind::Nccl; }
-  static bool on_rails(const Job& job) { return !is_ours(job) && job.nccl->on_rails(); }
 
-  // A call of the real NCCL that the tuner times, or that is a rail program, is `alone` in its batch.
+  // A call of the real NCCL that the tuner times is `alone` in its batch.
   Job& job_for(const GroupMember& member, Kind kind, bool alone = false) {
     const auto last = std::find_if(jobs_.rbegin(), jobs_.rend(), [&](const Job& job) {
       return job.engines == member.engines && (job.kind == Kind::Host) == (kind == Kind::Host);
     });
-    if (last != jobs_.rend() && last->kind == kind && !alone &&
-        (is_ours(*last) || !(last->nccl->timed() || on_rails(*last)))) {
+    if (last != jobs_.rend() && last->kind == kind && !alone && (is_ours(*last) || !last->nccl->timed())) {
       if (coflow_key(member.coflow) < coflow_key(last->coflow)) last->coflow = member.coflow;
       return *last;
     }
@@ -106,7 +104,7 @@ class GroupRun {
 
   static std::span<Job> first_stage(std::span<Job> jobs) {
     size_t size = 1;
-    while (size < jobs.size() && jobs[size].kind == jobs[0].kind && !on_rails(jobs[0]) && !on_rails(jobs[size]) &&
+    while (size < jobs.size() && jobs[size].kind == jobs[0].kind &&
            std::ranges::count(jobs.first(size), jobs[size].engines, &Job::engines) == 0) {
       ++size;
     }

@@ -29,7 +29,6 @@ class NicHealth {
 
   // From 1 to kFullSpeed: a dead NIC still has a share where there is no other.
   uint64_t speed_of(NicId nic) const;
-  bool has_slow_nic() const { return !slow_.empty(); }
   bool operator==(const NicHealth&) const = default;
 
  private:

@@ -3,8 +3,6 @@
 #include <algorithm>
 #include <span>
 
-#include "select/balance/rail_program.h"
-
 namespace theseus {
 namespace {
 
@@ -26,7 +24,43 @@ LaneSegment piece_of(LaneSegment segment, uint64_t position, uint64_t begin, uin
   return segment;
 }
 
+// Ranks that list the same NICs get them from NCCL by distance, which on common machines follows the order of both.
+NicId slowest_nic_of(const Topology& topology, const NicHealth& health, const std::vector<int>& host, size_t place) {
+  const auto shares = [&](int rank) { return nic_of(topology, rank, 0) == nic_of(topology, host[place], 0); };
+  const auto sharers = std::max<size_t>(1, static_cast<size_t>(std::ranges::count_if(host, shares)));
+  const auto turn = static_cast<size_t>(std::ranges::count_if(std::span(host).first(place), shares));
+  const auto rails = static_cast<size_t>(topology.rails);
+  const size_t first = turn * rails / sharers, end = std::max(first + 1, (turn + 1) * rails / sharers);
+  NicId slowest = nic_of(topology, host[place], static_cast<int>(first));
+  for (size_t rail = first + 1; rail < end; ++rail) {
+    const NicId nic = nic_of(topology, host[place], static_cast<int>(rail));
+    if (health.speed_of(nic) < health.speed_of(slowest)) slowest = nic;
+  }
+  return slowest;
+}
+
+// With n rounds, 1/n of the work inside the hosts is not overlapped, and launches cost n times. That work takes about
+// as long as the network's, so the sum is least at the root of their ratio.
+size_t pipeline_depth(size_t nic_bytes, uint64_t nic_rate) {
+  constexpr uint64_t kRoundsPerSecond = 20'000;  // that a rank can launch
+  constexpr size_t kDeepest = 8;
+  const __uint128_t ratio = nic_rate == 0 ? 0 : __uint128_t{nic_bytes} * kRoundsPerSecond / nic_rate;
+  size_t depth = 1;
+  while (depth < kDeepest && __uint128_t{depth + 1} * (depth + 1) <= ratio) ++depth;
+  return depth;
+}
+
 }  // namespace
+
+Topology as_nccl_uses(const Topology& topology, const NicHealth& health) {
+  Topology used{topology.host_of_rank, 1, std::vector<NicId>(topology.host_of_rank.size())};
+  for (const std::vector<int>& host : ranks_by_host(topology)) {
+    for (size_t place = 0; place < host.size(); ++place) {
+      used.nics[static_cast<size_t>(host[place])] = slowest_nic_of(topology, health, host, place);
+    }
+  }
+  return used;
+}
 
 bool gains_from_relays(const RelayLoad& load, uint64_t nic_rate) {
   constexpr uint64_t kLeastGain = 128 << 10;

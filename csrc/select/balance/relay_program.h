@@ -23,6 +23,8 @@ struct RelayTransfer {
   uint64_t bytes = 0;
 };
 
+// The topology in which each rank has one NIC: the slowest of those that NCCL gives it.
+Topology as_nccl_uses(const Topology& topology, const NicHealth& health);
 // Whether relays are predicted to save more than the vote costs. `nic_rate`: bytes per second; 0: unknown.
 bool gains_from_relays(const RelayLoad& load, uint64_t nic_rate);
 // 0: the scratch memory is too small.

@@ -50,8 +50,6 @@ class Study {
   void avoid_default(bool avoids) { avoids_default_ = avoids; }
   // Another variant takes the entrant's place and its standing. If that has lost, it gets the next rematch.
   void replace(size_t entrant, const Variant& variant);
-  // Its time is known to have changed by this factor.
-  void scale_time(size_t entrant, double factor) { summary_.entrants[entrant].measured *= factor; }
   // The variant cannot run any more.
   void remove(size_t entrant);
 

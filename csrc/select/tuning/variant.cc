@@ -20,11 +20,6 @@ const Variant& real_nccl_variant() {
   return variant;
 }
 
-const Variant& nccl_rails_variant() {
-  static const Variant& variant = *new Variant{.name = "nccl-rails"};
-  return variant;
-}
-
 const Variant& nccl_relay_variant() {
   static const Variant& variant = *new Variant{.name = "nccl-relay"};
   return variant;

@@ -30,15 +30,14 @@ struct Variant {
 
 // The real NCCL, as one more way to run a collective. It has no neighbours.
 const Variant& real_nccl_variant();
-// Its healed plans (rail_program.h and relay_program.h in select/balance), which have none either.
-const Variant& nccl_rails_variant();
+// An uneven all-to-all with relays on it (select/balance/relay_program.h), which has none either.
 const Variant& nccl_relay_variant();
 // An uneven all-to-all on our kernels, without and with relays.
 const Variant& direct_variant();
 const Variant& relay_variant();
 // Whether it follows the speeds of the NICs by itself.
 inline bool is_balanced(const Variant& variant) {
-  return variant == nccl_rails_variant() || variant == nccl_relay_variant() || variant == relay_variant();
+  return variant == nccl_relay_variant() || variant == relay_variant();
 }
 // How the names of the healer's schedules begin.
 inline constexpr std::string_view kHealerPrefix = "heal.";

@@ -10,7 +10,6 @@
 #include <random>
 
 #include "select/balance/group_vote.h"
-#include "select/balance/rail_program.h"
 #include "select/balance/vote_pace.h"
 
 namespace theseus::relay_program_test {
@@ -254,6 +253,23 @@ TEST(RelayProgram, EvenCountsGainOnlyWithASlowNic) {
   exchange.run();
   EXPECT_TRUE(gains_from_relays(exchange.load, 0));
   EXPECT_NEAR(exchange.network_bytes[3], 400'000, 100);
+}
+
+TEST(RelayProgram, LongCallsGetDeeperPipelines) {
+  const auto rounds = [](uint64_t bytes, uint64_t nic_rate) {
+    RelayLoad load;
+    load.relayed = bytes;
+    return relay_rounds(load, 64 << 20, nic_rate);
+  };
+  EXPECT_EQ(rounds(2'000'000, 50'000'000'000), 1);
+  EXPECT_EQ(rounds(30'000'000, 50'000'000'000), 3);
+  EXPECT_EQ(rounds(2'000'000, 1'000'000), 8);
+  EXPECT_EQ(rounds(2'000'000, 0), 1);
+}
+
+TEST(RelayProgram, SharedNicsGoWithTheRanksInOrder) {
+  EXPECT_EQ(as_nccl_uses(uniform_hosts(2, 4, 2), {}).nics, (std::vector<NicId>{0, 0, 1, 1, 2, 2, 3, 3}));
+  EXPECT_EQ(as_nccl_uses(uniform_hosts(2, 2, 4), slow_nic(1, 0.5)).nics, (std::vector<NicId>{1, 2, 4, 6}));
 }
 
 }  // namespace
