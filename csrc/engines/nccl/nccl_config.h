@@ -13,6 +13,5 @@ std::string network_in(const std::shared_ptr<const void>& given);
 // An empty name changes nothing.
 std::shared_ptr<const void> config_with_network(const std::shared_ptr<const void>& given, const std::string& name);
 std::shared_ptr<const void> config_with_class(const std::shared_ptr<const void>& given, int traffic_class);
-std::shared_ptr<const void> non_blocking_config(const std::shared_ptr<const void>& given);
 
 }  // namespace theseus
