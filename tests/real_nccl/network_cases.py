@@ -1,0 +1,43 @@
+"""The ranks of test_default_network.py."""
+
+import ctypes
+import os
+from ctypes import byref, c_void_p
+
+import numpy as np
+
+from benchmarks.rigs.binding import Config, UniqueId
+from benchmarks.rigs.rank import all_reduce, with_values
+
+
+def sum_ones(rank, comm, ranks):
+    data = rank.on_gpu(np.ones(30_000, np.float32))
+    rank.check(all_reduce(rank, comm, data), comm)
+    rank.synchronize()
+    assert (data == ranks).all()
+
+
+def sums_in_groups(rank, groups, late=None, splits=False):
+    """Each group gets a communicator, and all groups so far then sum. Rank 0 is in all of them.
+
+    Returns the NCCL_NET_PLUGIN that a child process would inherit.
+    """
+    joined = []
+    for group in groups:
+        unique_id = UniqueId.from_buffer_copy(rank.meet(bytes(rank.nccl.unique_id())))
+        os.environ.update(late or {})
+        if rank.number in group:
+            comm, config = c_void_p(), with_values(Config.default(), {"splitShare": 1})
+            place = group.index(rank.number)
+            rank.check(rank.nccl.ncclCommInitRankConfig(byref(comm), len(group), unique_id, place, config))
+            joined.append((comm, len(group)))
+            if splits:
+                rank.check(rank.nccl.ncclCommSplit(comm, 0, 0, byref(child := c_void_p()), config))
+                joined.append((child, len(group)))
+        for comm, ranks in joined:
+            sum_ones(rank, comm, ranks)
+    for comm, _ in reversed(joined):
+        rank.check(rank.nccl.ncclCommDestroy(comm))
+    getenv = ctypes.CDLL(None).getenv
+    getenv.restype = ctypes.c_char_p
+    return (getenv(b"NCCL_NET_PLUGIN") or b"").decode()
