@@ -1,4 +1,4 @@
-// Preloaded, it plants a defect in the net plugin's TCP path, which sends data with sendmsg. NCCL's sockets use send.
+// Preloaded, it plants a defect in the data that Theseus sends over TCP, and leaves NCCL's sockets alone.
 // DEFECT is wrong, slow, crash or hang, and DEFECT_ADDRESS limits it to one local address.
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -19,16 +19,18 @@ static int is_affected(int fd) {
   return address == NULL || own.sin_addr.s_addr == inet_addr(address);
 }
 
-ssize_t sendmsg(int fd, const struct msghdr* message, int flags) {
+static int is_in_theseus(const void* code) {
+  Dl_info found;
+  return dladdr(code, &found) != 0 && strstr(found.dli_fname, "libtheseus") != NULL;
+}
+
+ssize_t send(int fd, const void* data, size_t bytes, int flags) {
   const char* const defect = getenv("DEFECT");
-  for (size_t part = 0; defect != NULL && part < message->msg_iovlen; ++part) {
-    const struct iovec data = message->msg_iov[part];
-    if (data.iov_len < kLeastDataBytes || !is_affected(fd)) continue;
-    if (strcmp(defect, "wrong") == 0) memset((char*)data.iov_base + kLeastDataBytes / 2, 0, 4);
-    if (strcmp(defect, "slow") == 0) usleep(4 * data.iov_len);
+  if (defect != NULL && bytes >= kLeastDataBytes && is_affected(fd) && is_in_theseus(__builtin_return_address(0))) {
+    if (strcmp(defect, "wrong") == 0) memset((char*)data + kLeastDataBytes / 2, 0, 4);
+    if (strcmp(defect, "slow") == 0) usleep(2 * bytes);
     if (strcmp(defect, "crash") == 0) raise(SIGKILL);
     if (strcmp(defect, "hang") == 0) pause();
   }
-  ssize_t (*const next)(int, const struct msghdr*, int) = dlsym(RTLD_NEXT, "sendmsg");
-  return next(fd, message, flags);
+  return sendto(fd, data, bytes, flags, NULL, 0);
 }

@@ -36,7 +36,8 @@ class Hosts(Cluster):
     def networks(self, groups, settings=None, launcher=PRELOADED, **arguments):
         """Runs a job, and returns what NCCL says that each of rank 0's communicators uses."""
         logged = ["sh", "-c", 'NCCL_DEBUG=INFO NCCL_DEBUG_FILE=$FAKE_MACHINE/log$RANK exec "$@"', "sh", *launcher]
-        settings = PATH | {"THESEUS_CHECK_DIR": str(self.verdicts), "THESEUS_DEFAULT_AGENT": ""} | (settings or {})
+        unset = {"THESEUS_DEFAULT_AGENT": "", "THESEUS_NICS": ""}
+        settings = PATH | unset | {"THESEUS_CHECK_DIR": str(self.verdicts)} | (settings or {})
         self.start("real_nccl.network_cases.sums_in_groups", logged, settings, False, groups=groups, **arguments)
         try:
             assert self.results()[0] == settings.get("NCCL_NET_PLUGIN", "")
@@ -140,7 +141,7 @@ def test_a_job_without_the_plugin_is_told_why(hosts, how, reason):
 
 @rare
 def test_a_sites_plugin_without_a_network_leaves_nccls_transport(hosts, tmp_path):
-    site = {"NCCL_NET_PLUGIN": build_sockets(tmp_path / "site.so", 12), "SITE_NICS": ""}
+    site = {"NCCL_NET_PLUGIN": build_sockets(tmp_path / "site.so", 12)}
     assert hosts.networks([INSIDE, ACROSS], site) == ["Socket"] * 2
     assert "THESEUS_NET_PLUGIN_NEXT=none" in hosts.said()
 
