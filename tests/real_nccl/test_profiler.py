@@ -64,6 +64,7 @@ def test_diagnose_names_the_cause_under_stock_nccl(cluster, tmp_path, beside_the
 
 @pytest.mark.realtime
 def test_the_health_of_a_nic_follows_its_cap_under_theseus(cluster):
+    """Each rank has one NIC, so NCCL keeps its own transport, and the profiler counts the flows."""
     cluster.start("benchmarks.rigs.loops.sums", UNDER_THESEUS, count=COUNT)
     cluster.until_watched()
     cluster.bed.cap(2, 0, 0.5)

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from unit.report.records import BEGIN, opening, samples, whole, write
 
-from theseus_py.record import VERSION, End, Header
+from theseus_py.record import VERSION, End, Header, Schedule, Schedules
 from theseus_py.report.page import page_of
 from theseus_py.report.reader import Reader, newest_record, read
 from theseus_py.report.summary import Summary
@@ -36,6 +36,12 @@ def test_a_record_that_grows_byte_by_byte_is_read_alike(file: Path) -> None:
             stream.write(data[place : place + 1])
     assert reader.read() == expected
     assert (expected.ended, expected.left_out, list(expected.hosts)) == (True, {}, ["a", "büro"])
+
+
+def test_a_record_may_name_a_plan_that_only_earlier_releases_had(file: Path) -> None:
+    rails = Schedules(BEGIN + 10, (Schedule("world", 4, "AllReduce", 1 << 20, 2 << 20, "nccl-rails", "nccl"),))
+    record = read(write(file, [*opening(), *samples(0, 10), rails, *samples(10, 20)]))
+    assert not record.left_out and "nccl-rails" in page_of(Summary(record))
 
 
 def test_a_file_that_is_replaced_or_cut_is_read_from_its_start(file: Path) -> None:
