@@ -55,6 +55,8 @@ def _of_job(status: dict[str, Any]) -> Iterator[tuple[str, str]]:
         text = f"{nic['nic']} of {nic['host_name']} {speed}"
         if nic.get("healed"):
             text += "; the job is healed around it"
+        elif nic.get("avoided"):
+            text += "; traffic is steered away from it"
         elif not nic["avoidable"]:
             text += "; no plan can avoid it, because the job uses no faster NIC on that host"
         yield "slow NIC:", text

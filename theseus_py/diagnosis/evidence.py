@@ -111,6 +111,7 @@ class SlowNic(msgspec.Struct, frozen=True):
     host: str = ""  # as in the job's member list
     direction: str = "both"  # or "send" or "receive", if only that one is known to be slow
     healed: bool = False  # plans that avoid it are in use
+    avoided: bool = False  # traffic has moved off it, but nothing has measured the gain
 
 
 class Place(msgspec.Struct, frozen=True):

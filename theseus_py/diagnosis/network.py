@@ -28,9 +28,11 @@ def speed_text(health: float, direction: str) -> str:
 def slow_nic_finding(nic: SlowNic) -> Finding:
     """Returns the finding for a NIC that is at fault for certain."""
     speed = "is dead" if nic.health == 0 else speed_text(nic.health, nic.direction)
-    detail = "The job does not avoid it at present." if nic.avoidable else "Its host has no other NIC to take the load."
+    detail = "The job is not seen to avoid it." if nic.avoidable else "Its host has no other NIC to take the load."
     if nic.healed:
         detail = "The job is healed: its traffic avoids this NIC as far as it can."
+    elif nic.avoided:
+        detail = "The job's traffic is steered away from it; the gain is not measured."
     place = Place(nic.host, nic.host_name, nic.nic, nic.address)
     facts = {**_facts(place), "health": nic.health, "direction": nic.direction, "healed": nic.healed}
     return Finding("slow_nic", f"NIC {_nic(place)} {speed}", details=[detail], facts=facts)

@@ -91,7 +91,7 @@ class Summary:
             elif any(fault.avoided for fault in self.faults):
                 said = f"{subject} slow, and traffic was steered away; the gain was not measured."
             else:
-                said = f"{subject} slow, and no plan avoided {'them' if nics > 1 else 'it'}."
+                said = f"{subject} slow, and the job was not seen to avoid {'them' if nics > 1 else 'it'}."
         if idle := self._idle_at_end():
             said += f" No step finished in the last {format_duration(idle)}."
         if kinds["network"]:
@@ -118,7 +118,7 @@ class Summary:
         if not saving.counted:
             return (
                 ("not known", "the record lacks the measurements")
-                if saving.unknown or self.record.switches
+                if saving.unknown or self.record.switches or any(fault.avoided for fault in self.faults)
                 else ("none", "no NIC was healed")
             )
         if saving.seconds < 0:
@@ -168,7 +168,7 @@ class Summary:
                 "and recovered" if last.restored else "until its run ended"
             )
         if last.healed is None and not last.avoided and self.is_slow(last):
-            finding += "; no plan avoids it"
+            finding += "; the job is not seen to avoid it"
         return Repair(_nic_name(last), finding, self.is_slow(last))
 
 

@@ -20,6 +20,7 @@ from theseus_py.agent.recording.history import History
 from theseus_py.agent.recording.messages import START, Process, Pulse
 from theseus_py.agent.recording.narrator import Narrator
 from theseus_py.agent.recording.network import Findings
+from theseus_py.agent.recording.relief import Relief
 from theseus_py.agent.recording.samples import Thinner, sample_of
 from theseus_py.agent.recording.steps import StepLearner, find_steps
 from theseus_py.record import AnyLine, Event, Header, Hosts, Nic, Sample
@@ -97,6 +98,7 @@ class Story:
         self.lines = []
         self.found = Findings(True, rate=1.25e9, log_id=1)
         self.heals = -1
+        self.relieved = ()
         self.began = {}
         self.hosts = {host: [rank + 1] for rank, host in enumerate("abc")}  # their processes
         self.regroup("world")
@@ -120,7 +122,9 @@ class Story:
                         for nonce in nonces
                     )
                     narrator.take(
-                        host, Pulse(f"node-{host}", START, 0, processes, (Nic("eth0"), Nic("eth1"))), self.now
+                        host,
+                        Pulse(f"node-{host}", START, 0, processes, (Nic("eth0"), Nic("eth1")), relieved=self.relieved),
+                        self.now,
                     )
                 narrator.name_hosts(members)
                 self.tell(narrator.second(self.now, EPOCH + self.now, members, self.found.rate, place == 0))
@@ -136,6 +140,39 @@ class Story:
     def slow(self, health):
         nic = {"host": "b", "host_name": "b", "nic": "eth1", "address": "", "id": 7, "health": health}
         self.found = replace(self.found, slow=[nic], published={7: health}, healing=1)
+
+
+@pytest.mark.parametrize(
+    ("healthy", "slow", "is_relieved"),
+    [
+        ([(50, 50)] * 20, [(67, 33), (0, 0)], True),
+        ([(0, 100)] * 20, [(67, 33)], True),
+        ([(90, 10)] * 3, [(90, 10)], True),
+        ([(50, 50)] * 20, [(25, 25)], False),
+        ([(50, 50)] * 20, [(50, 25), (50, 25), (0, 25), (0, 25)], False),
+        ([(90, 10)] * 20, [(90, 10)], False),
+    ],
+    ids=["a detour", "to an idle NIC", "from the start", "no detour", "long calls", "an uneven job"],
+)
+def test_the_counters_show_whether_traffic_has_left_a_slow_nic(healthy, slow, is_relieved):
+    relief, seen = Relief(), set()
+    for sent in healthy:
+        relief.take(dict(enumerate(sent)), ())
+    for sent in slow * 10:
+        relief.take(dict(enumerate(sent)), {1})
+        seen.update(relief.nics)
+    assert seen == ({1} if is_relieved else set())
+    relief.take({0: 0, 1: 100}, {1})
+    assert not relief.nics
+
+
+def test_only_a_nic_whose_traffic_has_moved_is_said_to_be_avoided():
+    story = Story()
+    story.slow(0.25)
+    story.relieved = (8,)
+    assert story.run(5) == [("slow", "node-b", "eth1")]
+    story.relieved = (7,)
+    assert story.run(5) == [("network", "node-b", "eth1")]
 
 
 def test_a_detour_that_nothing_measures_is_not_called_healed():

@@ -94,7 +94,7 @@ def test_what_is_still_slow_comes_first(tmp_path: Path) -> None:
         ("b", False),
     ]
     assert first.finding.startswith("at 10 % of its speed since")
-    assert first.finding.endswith("no plan avoids it")
+    assert first.finding.endswith("the job is not seen to avoid it")
     assert second.finding.startswith("slow 2 times, for 20 s in all; last at 25 %")
     assert third.finding.startswith("rank 1 died (2026-09-2")
 
@@ -124,4 +124,4 @@ def test_traffic_that_was_steered_away_is_neither_healed_nor_a_slow_network(tmp_
     summary = summary_of(tmp_path, [*opening(), *events, *samples(0, 30)])
     assert summary.headline() == "NIC eth0 of a was slow, and traffic was steered away; the gain was not measured."
     (repair,) = summary.repairs
-    assert "no plan" not in repair.finding
+    assert "not seen" not in repair.finding

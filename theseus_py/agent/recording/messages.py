@@ -41,6 +41,7 @@ class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     troubles: tuple[str, ...] = ()  # the warnings that its ranks have printed
     schedules: tuple[Schedule, ...] | None = None  # None: as before
     earlier_steps: float = 0.0  # in all, before `steps` was known
+    relieved: tuple[int, ...] = ()  # the ids of its slow NICs whose traffic has moved to its others
 
 
 class Lines(msgspec.Struct, frozen=True, array_like=True, tag=True):

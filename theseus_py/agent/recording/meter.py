@@ -104,6 +104,7 @@ class Meter:
         self.processes: tuple[Process, ...] = ()
         self.nics: tuple[NicInfo, ...] = ()
         self.sent = 0.0
+        self.last_bytes: Counter[int] = Counter()  # by NIC id, what the last measurement has added
         self.steps: float | None = None
         self.earlier_steps = 0.0  # those before `steps` was known
         self.steps_in_all = 0.0
@@ -132,9 +133,11 @@ class Meter:
     def measure(self, now: float) -> None:
         watched = list(self._watched.values())
         self._rounds += 1
+        self.last_bytes = Counter()
         if self._rounds % (1 + sum(each.flows.count for each in watched) // _FLOWS_PER_READ) == 0:
             for each in watched:
-                self._nic_bytes.update(each.flows.read(now))
+                self.last_bytes.update(each.flows.read(now))
+        self._nic_bytes += self.last_bytes
         lists = [each.flows.nics for each in watched]
         if lists != self._nic_lists and any(lists):
             self._nic_lists, self.nics = lists, inventory_of("", lists).nics

@@ -39,6 +39,11 @@ class Findings:
     healing: int = 0  # the number of the map in the log
     log_id: int = 0
     is_unjudged: bool = False  # traffic avoids the slow NICs in a way whose gain nothing measures
+    relieved: Collection[int] = ()  # the same for single NICs, by their counters
+
+    def outcome_of(self, nic: int, heals: Collection[int]) -> str:
+        """Returns "healed", "avoided" or nothing. `heals` has the maps whose plans have won."""
+        return "healed" if self.healing in heals else "avoided" if self.is_unjudged or nic in self.relieved else ""
 
 
 @dataclass
@@ -83,6 +88,9 @@ class NetworkEvents:
     def is_healed(self, host: str, nic: str) -> bool:
         return (host, nic) in self._told and self._told[host, nic].is_healed
 
+    def is_avoided(self, host: str, nic: str) -> bool:
+        return (host, nic) in self._told and self._told[host, nic].is_avoided
+
     def hear(self, event: Event) -> None:
         """Notes an event, whoever has told it."""
         key = event.host, event.nic
@@ -116,7 +124,6 @@ class NetworkEvents:
         if not found.is_watching:
             return []
         events, present = [], set()
-        outcome = "healed" if found.healing in heals else "avoided" if found.is_unjudged else ""
         for described in found.slow:
             nic = msgspec.convert(described, SlowNic)
             if nic.host not in names:
@@ -125,11 +132,12 @@ class NetworkEvents:
             present.add(key)
             speed = speeds.get(key[0], {}).get(nic.nic) or found.rate or described.get("usual", 0.0)
             is_avoided = nic.avoidable and described["id"] in found.published
-            events += self._of_slow_nic(now, key, nic, speed, outcome if is_avoided else "")
+            outcome = found.outcome_of(described["id"], heals) if is_avoided else ""
+            events += self._of_slow_nic(now, key, nic, speed, outcome)
             if told := self._told.get(key):
                 told.id, told.log_id, told.gone_at = described["id"], found.log_id, math.inf
                 told.speed, told.is_avoidable = speed, nic.avoidable
-        events += self._of_unnamed(now, found, present, speeds, outcome)
+        events += self._of_unnamed(now, found, present, speeds, heals)
         for key, told in self._told.items():
             if key in present or told.id in found.published or key[0] not in speeds:
                 told.gone_at = math.inf
@@ -158,14 +166,19 @@ class NetworkEvents:
         return _of_outcome(now, told, outcome, facts, f", which {state}")
 
     def _of_unnamed(
-        self, now: float, found: Findings, named: Collection[tuple[str, str]], hosts: Collection[str], outcome: str
+        self,
+        now: float,
+        found: Findings,
+        named: Collection[tuple[str, str]],
+        hosts: Collection[str],
+        heals: Collection[int],
     ) -> list[Event]:
         """Plans go on avoiding a NIC while the monitor seeks a new proof of its fault, which can take minutes."""
         events = []
         for (host, nic), told in self._told.items():
             is_avoided = host in hosts and told.id in found.published and told.is_avoidable
             if is_avoided and (host, nic) not in named:
-                events += _of_outcome(now, told, outcome, (host, nic, told.health, None))
+                events += _of_outcome(now, told, found.outcome_of(told.id, heals), (host, nic, told.health, None))
         return events
 
     def _of_paths(self, now: float, found: Findings, heals: Collection[int]) -> list[Event]:

@@ -29,11 +29,12 @@ from theseus_py.agent.recording.messages import Lines, Mark, Message, Names, Ove
 from theseus_py.agent.recording.meter import Meter
 from theseus_py.agent.recording.narrator import Narrator, Troubles, dated, trouble_of
 from theseus_py.agent.recording.network import Findings, with_names
+from theseus_py.agent.recording.relief import Relief
 from theseus_py.agent.state import StateFolder
 from theseus_py.agent.view import AgentView
 from theseus_py.diagnosis.evidence import host_label
 from theseus_py.record import AnyLine, End, Event, Header, Nic, Schedule
-from theseus_py.settings import record_folder, setting
+from theseus_py.settings import record_folder
 
 __all__ = ["Recorder"]
 
@@ -46,7 +47,7 @@ _QUIET_TICK_SECONDS = 0.5  # while the network is healthy
 _SCHEDULES_AGAIN = 16  # pulses, in case a voter has missed them
 _READING_SECONDS = 5.0
 _LEADERLESS_SECONDS = 10.0  # after which a host writes down its own troubles
-_AVOIDING = ("nccl-rails", "nccl-relay", "relay")  # variants that follow the NICs' health without a healing schedule
+_AVOIDING = ("nccl-relay", "relay")  # variants that follow the NICs' health without a healing schedule
 
 
 class Recorder:
@@ -57,8 +58,6 @@ class Recorder:
         self.findings: Callable[[], Findings] = Findings
         self.name = _label(agent.host, socket.gethostname())
         self._folder = record_folder()
-        plugin = setting("NCCL_NET_PLUGIN")
-        self._has_plugin = plugin == "theseus" or plugin.endswith("net-theseus.so")
         self._meter = Meter()
         self._file: RecordFile | None = None
         self._members: Members | None = None
@@ -75,6 +74,7 @@ class Recorder:
     def _begin(self) -> None:
         """Starts the record of another job."""
         self._history, self._narrator = History(), Narrator()
+        self._relief = Relief()
         self._names = Names(0, {})
         self._sent: dict[str, Mark] = {}  # the last line that each host has, or that is on its way there
         self._own_troubles = Troubles()  # written without a leader, so only in this host's file
@@ -157,8 +157,16 @@ class Recorder:
             self.name, self._history.last, self._names.digest, meter.processes,
             tuple(Nic(each.name, each.rate) for each in meter.nics), meter.steps, meter.sent,
             self._heals(self.findings()), troubles, self._schedules if is_news else None, meter.earlier_steps,
+            self._relieved(),
         )  # fmt: skip
         self._send({*agent.members.voters, agent.host}, pulse)
+
+    def _relieved(self) -> tuple[int, ...]:
+        """Follows the NICs' loads. Where only our own plans run, their judge says what becomes of a slow NIC."""
+        self._relief.take(
+            {nic.id: self._meter.last_bytes[nic.id] for nic in self._meter.nics}, self.findings().published
+        )
+        return () if {each.library for each in self._schedules} == {"theseus"} else self._relief.nics
 
     def _follow_members(self) -> None:
         members = self._agent.members
@@ -251,7 +259,7 @@ class Recorder:
         return found.healing if any(_avoids(name, found) for name in names) else -1
 
     def _is_unjudged(self, found: Findings) -> bool:
-        """The net plugin and the host's relays follow the log by themselves. No call is timed over a dead NIC."""
+        """The host's relays follow the log by themselves. No call is timed over a dead NIC."""
         if not found.published:
             return False
         reports = [report for _, report in self._agent.rank_reports()]
@@ -260,7 +268,7 @@ class Recorder:
         )
         judged = {entrant.variant for each in studies for entrant in each.entrants}
         names = {each.schedule for report in reports for each in report.selections}
-        return self._has_plugin or any(_avoids(name, found) for name in names - judged)
+        return any(_avoids(name, found) for name in names - judged)
 
     def _send(self, hosts: Iterable[str], message: Message) -> None:
         payload = msgspec.msgpack.encode(message)
@@ -406,11 +414,12 @@ class Recorder:
         )
 
     def name_findings(self, monitor: dict[str, Any]) -> dict[str, Any]:
-        """Returns the monitor's status with the hosts' names, and with `healed` for each slow NIC."""
+        """Returns the monitor's status with the hosts' names, and with `healed` and `avoided` for each slow NIC."""
         slow, causes = (with_names(monitor.get(key, ()), self.names) for key in ("slow", "causes"))
         for nic in slow:
             is_avoided = nic.get("avoidable", True) and bool(self.findings().published)
             nic["healed"] = is_avoided and self._narrator.network.is_healed(nic["host_name"], nic["nic"])
+            nic["avoided"] = is_avoided and self._narrator.network.is_avoided(nic["host_name"], nic["nic"])
         return monitor | {"slow": slow, "causes": causes}
 
     def _problem(self) -> str:

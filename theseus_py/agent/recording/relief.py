@@ -1,0 +1,46 @@
+"""Finds the slow NICs of this host whose traffic has moved to its other NICs, from the bytes that they send. Pure.
+
+The net plugin makes its detours without the agents, so this is how they learn of one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+
+__all__ = ["Relief"]
+
+_RELIEVED = 0.8  # of its usual share; one of two NICs keeps two thirds of that at half speed
+# Without a detour, a slow NIC falls behind only during a call, and then sends alone.
+_READS_IN_A_ROW = 4
+_READS_FOR_USUAL = 10  # a NIC that is found slow sooner may have had a detour from the start
+_IDLE = 0.05  # of the bytes of a usual read
+
+
+class Relief:
+    """NICs are known by their ids."""
+
+    def __init__(self) -> None:
+        self._usual: Counter[int] = Counter()  # bytes while no NIC was slow
+        self._usual_reads = 0
+        self._low_reads: dict[int, int] = {}
+
+    @property
+    def nics(self) -> tuple[int, ...]:
+        """The slow ones that now carry clearly less than their usual share."""
+        return tuple(nic for nic, reads in self._low_reads.items() if reads >= _READS_IN_A_ROW)
+
+    def take(self, sent: Mapping[int, int], slow: Collection[int]) -> None:
+        """`sent` has the bytes of each NIC of the host since the last read, a second or more ago."""
+        self._low_reads = {nic: self._low_reads.get(nic, 0) for nic in sent if nic in slow}
+        total = sum(sent.values())
+        if total <= _IDLE * self._usual.total() / max(self._usual_reads, 1):
+            return
+        if not self._low_reads:
+            self._usual.update(sent)
+            self._usual_reads += 1
+        for nic, reads in self._low_reads.items():
+            usual = self._usual[nic] / max(self._usual.total(), 1)
+            if self._usual_reads < _READS_FOR_USUAL:
+                usual = max(usual, 1 / len(sent))
+            self._low_reads[nic] = reads + 1 if sent[nic] / total < _RELIEVED * usual else 0
