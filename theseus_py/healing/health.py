@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -37,6 +37,8 @@ _AVOIDED_HEALTH = 0.125  # the guess for such a NIC if probes cannot measure it
 # If health falls again this soon after a raise, the raise was a mistake.
 _RELAPSE_SECONDS = 10.0
 _AVOIDED_GAP_SECONDS = 4.0  # failover's longest backoff (csrc/transport/multirail/failover.cc)
+# A NIC that is spared probes gets them again for a while, in case its low load is the job's own.
+_SPARED_SECONDS, _UNSPARED_SECONDS = 300.0, 6.0
 
 
 @dataclass(frozen=True)
@@ -93,6 +95,8 @@ class Monitor:
         self._suspicions: dict[Nic, Suspicion] = {}
         self._inherited = True
         self._is_even = False  # all NICs are as slow as the marked ones, so no plan can gain
+        self._relieved_since: dict[Nic, float] = {}
+        self._spared: set[Nic] = set()
         self._senders: Senders | None = None
         self.probes: tuple[AnyFlow, ...] = ()  # flows to probe, to resolve what the last windows left open
 
@@ -159,6 +163,15 @@ class Monitor:
         """Takes over what another monitor had `named`. All other inherited marks need a new proof."""
         self._causes.named = {nic: ways for nic, ways in named.items() if nic in self.marked}
 
+    def note_relieved(self, now: float, nics: Collection[Nic]) -> None:
+        """Takes in the NICs around which the net plugin has detours. They get only the probes that name them.
+
+        Such a NIC carries all that it can, so each probe delays the job, and the plugin notices its recovery first.
+        """
+        self._relieved_since = {nic: self._relieved_since.get(nic, now) for nic in nics}
+        period = _SPARED_SECONDS + _UNSPARED_SECONDS
+        self._spared = {nic for nic, since in self._relieved_since.items() if (now - since) % period < _SPARED_SECONDS}
+
     def is_cabled(self, nic: Nic) -> bool:
         """Whether a NIC reaches only one other, because there is no switch."""
         return self._paths.cabled_to(nic) is not None
@@ -217,6 +230,7 @@ class Monitor:
             self._is_even and now - seen.even_since > SURVEY_SECONDS and all(c.kind == "unsure" for c in self.causes)
         )
         wanted = set() if is_futile else self._wanted_probes(now, window, backlog)
+        wanted = set(filter((self._spared & self.named.keys()).isdisjoint, wanted))
         self._paths.want(now, wanted)
         # Probes from one NIC to one host exclude each other, so the one that has waited longest comes first.
         self.probes = tuple(flow_between(*path) for path in sorted(sorted(wanted), key=self._paths.tried_at))
@@ -243,6 +257,9 @@ class Monitor:
         state.tied_since = min(state.tied_since, now) if tied else math.inf
         if self._suspect(now, nic, state):
             return True
+        if nic in self._spared and nic in self.named:
+            state.probed_at = [now, now]  # or the lack of probes would later raise its health
+            return False
         return state.health < 1.0 and self._recovery.consider(now, nic, state, window, backlog)
 
     def _suspect(self, now: float, nic: Nic, state: NicState) -> bool:
@@ -429,6 +446,7 @@ class Monitor:
         # With `probing`, a tie that lasts becomes a suspicion.
         suspected = set(self._suspicions)
         asked = uncertain | (avoided - suspected) | (set() if self._probing else window.tied)
+        asked -= self._spared
         for nic in asked | suspected:
             state, suspicion = self._nics[nic], self._suspicions.get(nic)
             ways = set(self._recovery.ways_to_probe(now, state) if nic in asked else ())

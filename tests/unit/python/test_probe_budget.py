@@ -7,6 +7,7 @@ import pytest
 from theseus_py.agent.monitors.probe_budget import BURST_SECONDS, LASTING_SHARE, SEARCH_SECONDS, ProbeBudget
 from theseus_py.agent.peers.probe import PROBE_SECONDS
 from theseus_py.healing.blame import flow_between
+from theseus_py.healing.health import Monitor
 
 ONE, OTHER = flow_between((0, 0), (1, 0)), flow_between((2, 1), (3, 1))
 RATE = 1e5  # so slow that a probe takes all its time
@@ -81,3 +82,20 @@ def test_a_nic_that_seems_to_recover_again_and_again_buys_no_more_probes():
         budget.refund(now, (0, 0), 0)
         begun += probe(budget, [now], [ONE], {(0, 0): 0.5})
     assert 0 < COST * begun[ONE] <= 2 * PROBE_SECONDS + 1000 * LASTING_SHARE
+
+
+@pytest.mark.parametrize("is_relieved_for_good", [False, True])
+def test_a_named_nic_keeps_its_mark_without_probes_while_the_net_plugin_relieves_it(is_relieved_for_good):
+    nic = (1, 1)
+    monitor = Monitor(4, 4, 25e6, health={nic: 0.125}, probing=True)
+    monitor.inherit({nic: (0, 1)})
+
+    def wants_probes(now, relieved):
+        monitor.note_relieved(now, relieved)
+        monitor.step(now, {})
+        return bool(monitor.probes)
+
+    end = 300 if is_relieved_for_good else 60
+    assert not any(wants_probes(now, [nic]) for now in range(end))
+    assert any(wants_probes(now, [nic] * is_relieved_for_good) for now in range(end, end + 3))
+    assert monitor.marked == {nic: 0.125}

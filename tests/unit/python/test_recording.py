@@ -128,7 +128,8 @@ class Story:
                     )
                 narrator.name_hosts(members)
                 self.tell(narrator.second(self.now, EPOCH + self.now, members, self.found.rate, place == 0))
-                self.tell(narrator.events(self.now, EPOCH + self.now, self.found, self.heals, place == 0))
+                found = replace(self.found, relieved=narrator.relieved(self.now))
+                self.tell(narrator.events(self.now, EPOCH + self.now, found, self.heals, place == 0))
         return [(e.what, e.host, e.nic or e.rank) for e in self.lines[known:] if isinstance(e, Event)]
 
     def tell(self, lines):

@@ -176,7 +176,7 @@ class HealingMonitor:
         if self._leader is None or self._leader.hosts != hosts:
             self._leader = Leader(hosts, self._publisher.published, secrets.randbits(48), self._directive)
         leader = self._leader
-        changed = leader.step(now, agent.exchange.take())
+        changed = leader.step(now, agent.exchange.take(), agent.recorder.relieved)
         if leader.monitor is None:
             return
         if not leader.is_idle:

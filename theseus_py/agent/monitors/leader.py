@@ -6,7 +6,7 @@ import logging
 import math
 import statistics
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
@@ -64,8 +64,11 @@ class Leader:
         self.outdated: list[str] = []  # the hosts whose last report answered an older directive
         self.is_idle = True  # whether no report of the last step showed traffic
 
-    def step(self, now: float, payloads: Mapping[str, bytes]) -> bool:
-        """Processes the reports that came since the last step, by host. Returns whether the health map changed."""
+    def step(self, now: float, payloads: Mapping[str, bytes], relieved: Collection[int] = ()) -> bool:
+        """Processes the reports that came since the last step, by host. Returns whether the health map changed.
+
+        `relieved` has the ids of the NICs around which the net plugin has detours.
+        """
         self._now = now
         reports = self._decode(payloads)
         is_rebuilt = self._take_inventories(reports)
@@ -84,6 +87,7 @@ class Leader:
             for row in report.probes:
                 probes |= self._probe_result(host, row, monitor)
         self.is_idle = all(verdict.is_idle for verdict in verdicts.values())
+        monitor.note_relieved(now, [nic for nic in monitor.marked if monitor.ids[nic] in relieved])
         changed = monitor.hear(now, verdicts, probes) is not None
         # The plans in use may avoid paths of which a new monitor knows nothing.
         changed |= is_rebuilt and (bool(monitor.marked) or self._has_planned)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Collection, Mapping
-from dataclasses import replace
 from datetime import datetime, timezone
 from statistics import median
 
@@ -94,7 +93,7 @@ class Narrator:
         return {host: pulse for host, (at, pulse) in self._pulses.items() if now < at + _FRESH_SECONDS}
 
     def relieved(self, now: float) -> set[int]:
-        """Returns those NICs of all hosts; see Pulse."""
+        """Returns the slow NICs of all hosts whose traffic has moved to others."""
         return {nic for pulse in self.fresh(now).values() for nic in pulse.relieved}
 
     def name_hosts(self, members: Mapping[str, str]) -> None:
@@ -135,7 +134,6 @@ class Narrator:
         `heals` is as in a pulse, for this host and newer.
         """
         maps = {heals, *(pulse.heals for pulse in self.fresh(now).values())} if found.published else set()
-        found = replace(found, relieved=self.relieved(now))
         events = self.network.events(time, found, self.names, self._speeds(now, found), maps)
         return self._told(time, events) if writes else []
 

@@ -204,7 +204,7 @@ class NetworkEvents:
             key = cause.kind, () if cause.kind == "unsure" and len(cause.nics) > 2 else cause.nics
             if key not in self._causes:
                 host = cause.nics[0].host_name if cause.kind == "host" else ""
-                text = cause_text(cause) + ("; plans avoid the suspects while probes go on" if cause.open else "")
+                text = cause_text(cause) + ("; probes go on" if cause.open else "")
                 events.append(Event(now, "network", text, host, health=cause.health))
             self._causes[key] = now
         return events

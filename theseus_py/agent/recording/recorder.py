@@ -75,6 +75,7 @@ class Recorder:
         """Starts the record of another job."""
         self._history, self._narrator = History(), Narrator()
         self._relief = Relief()
+        self.relieved: set[int] = set()  # on a voter: as in a pulse, for all hosts
         self._names = Names(0, {})
         self._sent: dict[str, Mark] = {}  # the last line that each host has, or that is on its way there
         self._own_troubles = Troubles()  # written without a leader, so only in this host's file
@@ -157,16 +158,16 @@ class Recorder:
             self.name, self._history.last, self._names.digest, meter.processes,
             tuple(Nic(each.name, each.rate) for each in meter.nics), meter.steps, meter.sent,
             self._heals(self.findings()), troubles, self._schedules if is_news else None, meter.earlier_steps,
-            self._relieved(),
+            self._own_relieved(),
         )  # fmt: skip
         self._send({*agent.members.voters, agent.host}, pulse)
 
-    def _relieved(self) -> tuple[int, ...]:
-        """Follows the NICs' loads. Where only our own plans run, their judge says what becomes of a slow NIC."""
-        self._relief.take(
-            {nic.id: self._meter.last_bytes[nic.id] for nic in self._meter.nics}, self.findings().published
-        )
-        return () if {each.library for each in self._schedules} == {"theseus"} else self._relief.nics
+    def _own_relieved(self) -> tuple[int, ...]:
+        """Follows the NICs' loads. Our own plans and failover lower them too, but are no detours of the net plugin."""
+        meter, found = self._meter, self.findings()
+        self._relief.take({nic.id: meter.last_bytes[nic.id] for nic in meter.nics}, found.published)
+        lacks_nccl = {each.library for each in self._schedules} == {"theseus"}
+        return () if lacks_nccl or any(_avoids(each.schedule, found) for each in self._schedules) else self._relief.nics
 
     def _follow_members(self) -> None:
         members = self._agent.members
@@ -343,8 +344,9 @@ class Recorder:
             return
         found, leads = self.findings(), self._leads(now)
         is_leader = agent.replica is not None and agent.replica.is_leader
+        self.relieved = narrator.relieved(now)
         if not sums:
-            found = replace(found, is_unjudged=self._is_unjudged(found))
+            found = replace(found, is_unjudged=self._is_unjudged(found), relieved=self.relieved)
             lines = narrator.events(now, time.time(), found, self._heals(found), leads)
         else:
             if is_leader:
