@@ -76,9 +76,9 @@ help:  ## list the commands
 demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a job that heals itself
 	@$(BIN)/theseus demo
 
-demo-gpu: $(VENV)/.dev tests-build  ## watch a job on NVIDIA's NCCL heal, on emulated GPUs; draws out/demo-gpu.png
+demo-gpu: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## watch 2-D training through a slow NIC, with and without Theseus, on emulated GPUs; draws out/demo-gpu.png
 	@$(BIN)/python benchmarks/rigs/nccl_wheel.py $(REAL_NCCL) $(lastword $(NCCL_RELEASES))
-	@$(BIN)/python -m benchmarks nccl_healing --quick --picture out/demo-gpu.png
+	@$(BIN)/python -m benchmarks.gpu.training_demo
 
 finetune: $(VENV)/.finetune build  ## fine-tune distilgpt2 over virtual hosts while a NIC gets slow (FINETUNE_ARGS=--help)
 	@$(BIN)/python examples/08_finetune/run.py $(FINETUNE_ARGS)
