@@ -1,7 +1,9 @@
 """Ranks of test_promise.py."""
 
 import ctypes
+import os
 import time
+import zlib
 
 import numpy as np
 
@@ -55,3 +57,20 @@ def on_the_per_thread_stream(rank):
         rank.check(all_reduce(rank, comm, data), comm)
         rank.synchronize()
     return data.tolist()
+
+
+def sums_with_their_costs(rank):
+    """Until there is a file "stop". Returns each different (peak of GPU memory, launches, bits) of a call."""
+    values = np.random.default_rng(rank.number).standard_normal(1 << 17).astype(np.float32)
+    comm, data, peak, costs = rank.join(), rank.on_gpu(values), ctypes.c_uint64(), set()
+    while not rank.meet(b"stop" * (rank.folder / "stop").exists()):
+        data[:], before = values, rank.cuda.fake_nccl_launches()
+        rank.check(all_reduce(rank, comm, data))
+        rank.synchronize()
+        rank.driver(
+            "fake_memory_use", int(os.environ["LOCAL_RANK"]), ctypes.byref(ctypes.c_uint64()), ctypes.byref(peak)
+        )
+        costs.add((peak.value, rank.cuda.fake_nccl_launches() - before, zlib.crc32(data)))
+        print("summed", flush=True)
+    rank.check(rank.nccl.ncclCommDestroy(comm))
+    return sorted(costs)

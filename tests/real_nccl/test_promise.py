@@ -8,6 +8,7 @@ from benchmarks.rigs import disturb
 from benchmarks.rigs.cluster import STOCK, Cluster
 from benchmarks.rigs.training import THESEUS_RUN
 from real_nccl.jobs import PATH, run
+from real_nccl.test_plugin import share
 from real_nccl.test_site_plugins import cluster as cluster
 
 
@@ -19,6 +20,26 @@ def test_thirty_communicators_cost_nothing(newest):
             three.start("real_nccl.promise_cases.on_many_communicators", launcher, PATH)
             results.append(three.results())
     assert results[0] == results[1] and all(results[0][0])
+
+
+@pytest.mark.realtime
+@pytest.mark.usefixtures("cluster")
+def test_healing_needs_no_gpu_memory_and_no_launch(newest):
+    """The GPUs are full when the NIC slows down, and later have room that healing could take."""
+    with Cluster(newest, hosts=2, ranks_per_host=2, rate="16mbit") as job:
+        job.start("real_nccl.promise_cases.sums_with_their_costs", THESEUS_RUN, PATH, own_nics=False)
+        job.until(lambda: (0, "summed") in job.lines)
+        assert any(0.45 < share(job) < 0.55 for _ in range(10))
+        full = [job.folder / f"full{gpu}" for gpu in range(2)]
+        for each in full:
+            each.touch()
+        job.bed.cap(1, 1, 0.25)
+        assert any(share(job) < 0.3 for _ in range(15)), job.said()
+        for each in full:
+            each.unlink()
+        assert any(share(job, calls=4) < 0.3 for _ in range(5)), job.said()
+        (job.folder / "stop").touch()
+        assert [[launches for _, launches, _ in costs] for costs in job.results()] == [[1]] * 4
 
 
 @pytest.mark.parametrize("kind", ["control dropped", "control rejected"])

@@ -13,8 +13,7 @@ from benchmarks.scoreboard.disturbed import disturbed_job, on_nccl
 
 pytestmark = pytest.mark.timeout(1200)
 
-# Enough for the tuner to try the healed plans on gradients.
-SLOW_STEPS = 24
+SLOW_STEPS = 8
 
 
 def assert_as_the_references(job, programs):
@@ -25,27 +24,26 @@ def assert_as_the_references(job, programs):
         assert differences(job.steps(program), expected[program.name], program.tolerance) == [], program
 
 
-def healed_nics(job):
-    """Those for which the job has run a healed plan with a measured gain."""
+def avoided_nics(job):
+    """Those that the report says the traffic has moved off."""
     report = job.report()
-    return {(each.host, each.nic) for each in report.faults if each.healed} if report else set()
+    return {(each.host, each.nic) for each in report.faults if each.avoided} if report else set()
 
 
 def test_fsdp_and_2d_layouts_through_a_slow_nic():
-    """The NIC slows down under FSDP2, and stays slow for the others. Their calls are long enough to be healed."""
+    """The NIC slows down under FSDP2, and stays slow for the others."""
     fsdp = Program("fsdp", steps=10_000, width=224, layers=1)
     others = [Program(name, steps=16, width=256, layers=1) for name in ("tp_fsdp", "hsdp")]
     with Training(rate="20mbit") as job:
         job.on_gpus(script_of(fsdp, *others))
         job.until(lambda: len(job.steps(fsdp)) >= 12, limit=300)
-        # The healed plan then halves a call's time. With less to gain, the judge may withdraw it.
         job.bed.cap(1, 1, 0.125)
-        job.until(lambda: ("host1", "eth1") in healed_nics(job), limit=200)
+        job.until(lambda: ("host1", "eth1") in avoided_nics(job), limit=200)
         found_at = len(job.steps(fsdp))
         before = job.bed.bytes()[1]
         job.until(lambda: len(job.steps(fsdp)) >= found_at + SLOW_STEPS, limit=300)
         healthy, slow = (now.sent - then.sent for then, now in zip(before, job.bed.bytes()[1], strict=True))
-        assert slow < 0.9 * healthy, job.said()  # NCCL alone loads both alike
+        assert slow < 0.5 * healthy, job.said()  # NCCL alone loads both alike
         job.stop(fsdp)
         job.finish()
     print(job.said(300))
