@@ -255,11 +255,13 @@ class Monitor:
         self._note_avoided(now, nic, state)
         tied = nic in window.tied or nic in self._seen.ties
         state.tied_since = min(state.tied_since, now) if tied else math.inf
+        if nic in self._spared and nic in self.named:
+            # Without probes, a stall of its flows would lower its health, and a backoff would raise it.
+            self._suspicions.pop(nic, None)
+            state.probed_at = [now, now]
+            return False
         if self._suspect(now, nic, state):
             return True
-        if nic in self._spared and nic in self.named:
-            state.probed_at = [now, now]  # or the lack of probes would later raise its health
-            return False
         return state.health < 1.0 and self._recovery.consider(now, nic, state, window, backlog)
 
     def _suspect(self, now: float, nic: Nic, state: NicState) -> bool:

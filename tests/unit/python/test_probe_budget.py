@@ -90,12 +90,14 @@ def test_a_named_nic_keeps_its_mark_without_probes_while_the_net_plugin_relieves
     monitor = Monitor(4, 4, 25e6, health={nic: 0.125}, probing=True)
     monitor.inherit({nic: (0, 1)})
 
-    def wants_probes(now, relieved):
+    def wants_probes(now, relieved, rate=3e6, backlog=0.2):
+        flows = {(src, dst, rail): (25e6, 1.0) for src, dst in ((0, 1), (1, 2), (2, 3), (3, 0)) for rail in range(4)}
         monitor.note_relieved(now, relieved)
-        monitor.step(now, {})
+        monitor.step(now, flows | dict.fromkeys([(0, 1, 1), (1, 2, 1)], (rate, backlog)))
         return bool(monitor.probes)
 
     end = 300 if is_relieved_for_good else 60
-    assert not any(wants_probes(now, [nic]) for now in range(end))
-    assert any(wants_probes(now, [nic] * is_relieved_for_good) for now in range(end, end + 3))
+    assert not any(wants_probes(now / 50, [nic], rate=0.0, backlog=1.0) for now in range(200))
+    assert not any(wants_probes(now, [nic]) for now in range(4, end))
+    assert any(wants_probes(end + now / 50, [nic] * is_relieved_for_good) for now in range(150))
     assert monitor.marked == {nic: 0.125}

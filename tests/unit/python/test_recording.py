@@ -149,11 +149,12 @@ class Story:
         ([(50, 50)] * 20, [(67, 33), (0, 0)], True),
         ([(0, 100)] * 20, [(67, 33)], True),
         ([(90, 10)] * 3, [(90, 10)], True),
+        ([(50, 50)] * 10 + [(67, 33)] * 100, [(67, 33)], True),
         ([(50, 50)] * 20, [(25, 25)], False),
         ([(50, 50)] * 20, [(50, 25), (50, 25), (0, 25), (0, 25)], False),
         ([(90, 10)] * 20, [(90, 10)], False),
     ],
-    ids=["a detour", "to an idle NIC", "from the start", "no detour", "long calls", "an uneven job"],
+    ids=["a detour", "to an idle NIC", "from the start", "found late", "no detour", "long calls", "an uneven job"],
 )
 def test_the_counters_show_whether_traffic_has_left_a_slow_nic(healthy, slow, is_relieved):
     relief, seen = Relief(), set()

@@ -13,7 +13,7 @@ __all__ = ["Relief"]
 _RELIEVED = 0.8  # of its usual share; one of two NICs keeps two thirds of that at half speed
 # Without a detour, a slow NIC falls behind only during a call, and then sends alone.
 _READS_IN_A_ROW = 4
-_READS_FOR_USUAL = 10  # a NIC that is found slow sooner may have had a detour from the start
+_READS_OF_SPAN = 10
 _IDLE = 0.05  # of the bytes of a usual read
 
 
@@ -23,6 +23,8 @@ class Relief:
     def __init__(self) -> None:
         self._usual: Counter[int] = Counter()  # bytes while no NIC was slow
         self._usual_reads = 0
+        self._span: Counter[int] = Counter()  # the latest of those bytes
+        self._highest: dict[int, float] = {}  # the share in any whole span
         self._low_reads: dict[int, int] = {}
 
     @property
@@ -37,10 +39,18 @@ class Relief:
         if total <= _IDLE * self._usual.total() / max(self._usual_reads, 1):
             return
         if not self._low_reads:
-            self._usual.update(sent)
-            self._usual_reads += 1
+            self._learn(sent)
         for nic, reads in self._low_reads.items():
-            usual = self._usual[nic] / max(self._usual.total(), 1)
-            if self._usual_reads < _READS_FOR_USUAL:
-                usual = max(usual, 1 / len(sent))
+            # A detour may be older than the agents' finding, and has then lowered the NIC's mean share.
+            earlier = min(self._highest.get(nic, 1.0), 1 / len(sent))
+            usual = max(self._usual[nic] / max(self._usual.total(), 1), earlier)
             self._low_reads[nic] = reads + 1 if sent[nic] / total < _RELIEVED * usual else 0
+
+    def _learn(self, sent: Mapping[int, int]) -> None:
+        self._usual.update(sent)
+        self._span.update(sent)
+        self._usual_reads += 1
+        if self._usual_reads % _READS_OF_SPAN == 0:
+            for nic, its in self._span.items():
+                self._highest[nic] = max(self._highest.get(nic, 0.0), its / self._span.total())
+            self._span.clear()
