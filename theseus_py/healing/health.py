@@ -164,11 +164,11 @@ class Monitor:
         self._causes.named = {nic: ways for nic, ways in named.items() if nic in self.marked}
 
     def note_relieved(self, now: float, nics: Collection[Nic]) -> None:
-        """Takes in the NICs around which the net plugin has detours. They get only the probes that name them.
+        """Takes in the NICs around which the net plugin has detours. Named ones keep their health, without probes.
 
         Such a NIC carries all that it can, so each probe delays the job, and the plugin notices its recovery first.
         """
-        self._relieved_since = {nic: self._relieved_since.get(nic, now) for nic in nics}
+        self._relieved_since = {nic: self._relieved_since.get(nic, now) for nic in nics if nic in self.named}
         period = _SPARED_SECONDS + _UNSPARED_SECONDS
         self._spared = {nic for nic, since in self._relieved_since.items() if (now - since) % period < _SPARED_SECONDS}
 
@@ -230,7 +230,7 @@ class Monitor:
             self._is_even and now - seen.even_since > SURVEY_SECONDS and all(c.kind == "unsure" for c in self.causes)
         )
         wanted = set() if is_futile else self._wanted_probes(now, window, backlog)
-        wanted = set(filter((self._spared & self.named.keys()).isdisjoint, wanted))
+        wanted = set(filter(self._spared.isdisjoint, wanted))
         self._paths.want(now, wanted)
         # Probes from one NIC to one host exclude each other, so the one that has waited longest comes first.
         self.probes = tuple(flow_between(*path) for path in sorted(sorted(wanted), key=self._paths.tried_at))
@@ -255,7 +255,7 @@ class Monitor:
         self._note_avoided(now, nic, state)
         tied = nic in window.tied or nic in self._seen.ties
         state.tied_since = min(state.tied_since, now) if tied else math.inf
-        if nic in self._spared and nic in self.named:
+        if nic in self._spared:
             # Without probes, a stall of its flows would lower its health, and a backoff would raise it.
             self._suspicions.pop(nic, None)
             state.probed_at = [now, now]
@@ -448,7 +448,6 @@ class Monitor:
         # With `probing`, a tie that lasts becomes a suspicion.
         suspected = set(self._suspicions)
         asked = uncertain | (avoided - suspected) | (set() if self._probing else window.tied)
-        asked -= self._spared
         for nic in asked | suspected:
             state, suspicion = self._nics[nic], self._suspicions.get(nic)
             ways = set(self._recovery.ways_to_probe(now, state) if nic in asked else ())
