@@ -92,6 +92,10 @@ class Narrator:
         """Returns the latest pulses of the hosts that are not silent."""
         return {host: pulse for host, (at, pulse) in self._pulses.items() if now < at + _FRESH_SECONDS}
 
+    def relieved(self, now: float) -> set[int]:
+        """Returns the slow NICs of all hosts whose traffic has moved to others."""
+        return {nic for pulse in self.fresh(now).values() for nic in pulse.relieved}
+
     def name_hosts(self, members: Mapping[str, str]) -> None:
         """Gives each member its own name. Containers may have the same, which their addresses then tell apart."""
         own = {host: self._pulses[host][1].name for host in members if host in self._pulses}
