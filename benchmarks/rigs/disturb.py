@@ -24,6 +24,7 @@ from typing import TypeVar
 NO_TARGET = 3
 _SEARCH_SECONDS = 5.0
 _LISTENER = re.compile(r"(\S+):(\d+)\s+\S+\s+users:\(\(\S+?pid=(\d+),fd=(\d+)")
+_CONNECTION = re.compile(r":(\d+)\s+([\d.]+):(\d+)\s+users:\(\(\S+?pid=(\d+),fd=(\d+)")
 
 T = TypeVar("T")
 
@@ -77,6 +78,21 @@ def _own_listeners() -> list[tuple[str, int]]:
     ]
 
 
+def _control_connections() -> list[tuple[str, str, str]]:
+    """The own port, and the peer's address and port, of those that our listeners have accepted.
+
+    The net plugin's data comes to the same listeners, but is not in epoll. NCCL would not survive its loss.
+    """
+    ports, agents = {port for _, port in _own_listeners()}, _agents()
+    connections = _CONNECTION.findall(subprocess.check_output(["ss", "-Htnp"], text=True))
+    polled = {pid: _in_epoll(pid) for pid in _ranks()}
+    return [
+        (own, address, port)
+        for own, address, port, pid, descriptor in connections
+        if int(own) in ports and (int(pid) in agents or descriptor in polled.get(int(pid), ()))
+    ]
+
+
 def _signal(pids: Iterable[int], number: int) -> None:
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
@@ -119,14 +135,17 @@ def _filter(match: str, seconds: float) -> None:
 
 def _cut_control(verdict: str, seconds: float) -> None:
     ports = ", ".join({str(port) for _, port in _found(_own_listeners)})
-    _filter(f'iifname != "lo" tcp dport {{ {ports} }} {verdict}', seconds)
+    matches = [f"tcp dport {{ {ports} }} tcp flags & (syn | ack) == syn"]
+    matches += [f"tcp dport {own} ip saddr {address} tcp sport {port}" for own, address, port in _control_connections()]
+    _filter("\n".join(f'iifname != "lo" {match} {verdict}' for match in matches), seconds)
 
 
 def _reset_control(seconds: float) -> None:
-    which = " or ".join(f"sport = :{port}" for _, port in _found(_own_listeners))
-
     def reset() -> list[bytes]:
-        return subprocess.check_output(["ss", "-HKt", which]).splitlines()
+        which = " or ".join(
+            f"( sport = :{own} and dst {address}:{port} )" for own, address, port in _control_connections()
+        )
+        return subprocess.check_output(["ss", "-HKt", which]).splitlines() if which else []
 
     _found(reset)
     _repeat(seconds, reset)
