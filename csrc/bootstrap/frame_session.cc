@@ -22,17 +22,21 @@ namespace {
 
 // All other frames are numbered by their position, from 0 on the first connection.
 enum SessionFrame : uint32_t {
-  kSessionHeartbeat = 0xffffff00,  // {frames received, whether the sender misses heartbeats, type, payload}
+  kSessionHeartbeat = 0xffffff00,  // {frames received, HeartbeatFlags, type, payload}
   kSessionAnswer,                  // the accepting end, on every connection that is offered
   kSessionResume,                  // {number of the next frame}; the dialling end chooses a connection with it
   kSessionEnd,                     // nothing follows; in place of an answer: there is no such session
 };
+enum HeartbeatFlags : uint8_t { kMissesHeartbeats = 1, kAsksForHeartbeat = 2 };
 constexpr size_t kSessionHeaderBytes = 16;
 // Between heartbeats, so that large exchanges do not pile up at the sender.
 constexpr size_t kAcknowledgeBytes = 64 << 10;
 // A process that is being killed may close its listener after its connections, so the first retries come soon.
 constexpr double kFirstRetrySeconds = 0.01;
 constexpr double kOverdueRetrySeconds = 0.5;
+// Sessions that may rest are many, so their pause grows with the silence.
+constexpr double kRetryPerSilence = 1.0 / 16;
+constexpr double kLongestRetrySeconds = 4;
 constexpr double kAttemptSeconds = 2;
 constexpr double kLeastClosingSeconds = 30;
 constexpr size_t kMaxOffers = 32;
@@ -40,10 +44,10 @@ constexpr size_t kMaxOffers = 32;
 constexpr double kFirstAddressLeadSeconds = 0.15;
 constexpr double kRefuseAllSeconds = 60;  // by then the peers know that a rank has left
 
-// The accepting ends of this process. Only the watch thread uses the map, which is never destroyed, since that thread
-// outlives static destructors.
+// The ends of this process that peers connect to: the accepting ones, and those that may rest. Only the watch thread
+// uses the map, which is never destroyed, since that thread outlives static destructors.
 using SessionKey = std::tuple<uint64_t, uint64_t, uint64_t, int32_t, int32_t, int32_t, int32_t>;
-std::map<SessionKey, std::shared_ptr<FrameSession>>& accepted_sessions() {
+std::map<SessionKey, std::shared_ptr<FrameSession>>& routed_sessions() {
   return per_process([] { return new std::map<SessionKey, std::shared_ptr<FrameSession>>; });
 }
 
@@ -67,6 +71,12 @@ SessionKey session_key(const Hello& hello) {
           hello.destination,
           hello.rail,
           hello.channel};
+}
+
+// As the accepting end says it.
+Hello reversed_hello(Hello hello) {
+  std::swap(hello.source, hello.destination);
+  return hello;
 }
 
 size_t cost_of(const Frame& frame) { return frame.payload.size() + kSessionHeaderBytes; }
@@ -109,6 +119,7 @@ void FrameSession::add_addresses(const std::vector<Address>& addresses) {
 std::shared_ptr<FrameSession> FrameSession::dial(ProcessServer& server, const Hello& hello, Socket socket,
                                                  Options options) {
   std::shared_ptr<FrameSession> session(new FrameSession(server, hello, true, std::move(options)));
+  if (session->may_rest()) routed_sessions()[session_key(reversed_hello(hello))] = session;
   if (socket.valid()) {
     session->proven_ = socket.remote_address();
     session->connection_ = session->watch(std::move(socket));
@@ -122,7 +133,7 @@ std::shared_ptr<FrameSession> FrameSession::dial(ProcessServer& server, const He
 std::shared_ptr<FrameSession> FrameSession::accept(ProcessServer& server, const Hello& hello, Socket socket,
                                                    Options options) {
   std::shared_ptr<FrameSession> session(new FrameSession(server, hello, false, std::move(options)));
-  accepted_sessions()[session_key(hello)] = session;
+  routed_sessions()[session_key(hello)] = session;
   session->proven_ = socket.remote_address();
   if (hello.tag == 0) {
     session->connection_ = session->watch(std::move(socket));
@@ -151,14 +162,18 @@ void FrameSession::start_heartbeats() {
 }
 
 void FrameSession::route(const Hello& hello, Socket socket) {
-  const auto found = accepted_sessions().find(session_key(hello));
-  if (found == accepted_sessions().end()) return refuse(socket);
+  const auto found = routed_sessions().find(session_key(hello));
+  if (found == routed_sessions().end()) return refuse(socket);
   found->second->offer(hello, std::move(socket));
 }
 
 // The peer dials several addresses at once, so only it can say which connection counts.
 void FrameSession::offer(const Hello& hello, Socket socket) {
   if (state_ == State::Ended) return refuse(socket);
+  if (dials_) {  // the accepting end has lost the connection, which this one may not notice while it rests
+    if (search_timer_ == 0) search();
+    return socket.reset();
+  }
   if (hello.tag == 0) return socket.reset();  // a first connection that a later one has overtaken
   const auto offered = [](const Attempt& attempt) { return attempt.target == kOffered; };
   if (static_cast<size_t>(std::ranges::count_if(attempts_, offered)) == kMaxOffers) {
@@ -196,24 +211,36 @@ void FrameSession::send(std::shared_ptr<const Frame> frame) {
   if (kept_bytes_ > options_.max_kept_bytes) return end(End::Broken, "it does not read what it is sent");
   kept_.push_back(std::move(frame));
   if (connection_ != nullptr) connection_->send(kept_.back()->type, kept_.back()->payload);
+  if (connection_ == nullptr && may_rest() && ever_heard_ && search_timer_ == 0) search();
+}
+
+bool FrameSession::rests() const {
+  const bool searches = search_timer_ != 0 && !overdue();
+  return may_rest() && is_open() && ever_heard_ && kept_.empty() && !searches && !options_.awaits_peer();
 }
 
 void FrameSession::heartbeat(uint32_t type, std::string_view payload) {
   if (state_ == State::Ended) return;
   const double elapsed = clock_.tick();
+  if (rests()) {
+    silent_ = 0;
+    return stop_search();
+  }
   if (ever_heard_ || connection_ != nullptr || !std::ranges::all_of(targets_, &Target::untried)) silent_ += elapsed;
   // Behind a backlog a heartbeat would tell nothing new, and pile up for as long as the peer is paused.
-  if (connection_ != nullptr && !connection_->has_backlog()) acknowledge(type, payload);
-  if (silent_ > 2 * period_ && search_timer_ == 0) search();
+  if (connection_ != nullptr && !connection_->has_backlog()) acknowledge(type, payload, /*asks=*/may_rest());
+  if (is_silent() && search_timer_ == 0) search();
 }
 
-void FrameSession::acknowledge(uint32_t type, std::string_view payload) {
+void FrameSession::acknowledge(uint32_t type, std::string_view payload, bool asks) {
   bytes_to_acknowledge_ = 0;
-  const auto misses = static_cast<uint8_t>(silent_ > 2 * period_);
-  connection_->send(kSessionHeartbeat, WireWriter().number(received_).number(misses).number(type).raw(payload).take());
+  const auto flags = static_cast<uint8_t>((is_silent() ? kMissesHeartbeats : 0) | (asks ? kAsksForHeartbeat : 0));
+  connection_->send(kSessionHeartbeat, WireWriter().number(received_).number(flags).number(type).raw(payload).take());
 }
 
 bool FrameSession::overdue() const { return silent_ > silence_limit(options_.timeout); }
+
+bool FrameSession::peer_may_be_gone() const { return is_silent() && (was_closed_ || connect_error_ == ECONNREFUSED); }
 
 std::string FrameSession::silence_text(std::optional<int> own_rank) const {
   char seconds[32];
@@ -313,15 +340,16 @@ bool FrameSession::dispatch(const Frame& frame) {
 bool FrameSession::on_heartbeat(const Frame& frame) {
   WireReader in(frame.payload);
   const auto received = in.number<uint64_t>();
-  const bool misses = in.number<uint8_t>() != 0;
+  const auto flags = in.number<uint8_t>();
   const auto type = in.number<uint32_t>();
   if (!in.ok() || received > acknowledged_ + kept_.size()) return false;
   for (; acknowledged_ < received; ++acknowledged_) {
     kept_bytes_ -= cost_of(*kept_.front());
     kept_.pop_front();
   }
+  if ((flags & kAsksForHeartbeat) != 0 && !connection_->has_backlog()) acknowledge(0, {});
   // After an outage, TCP may resume one direction long before the other.
-  if (!misses) {
+  if ((flags & kMissesHeartbeats) == 0) {
     stop_search();
   } else if (dials_ && search_timer_ == 0) {
     search();
@@ -370,7 +398,8 @@ void FrameSession::search() {
 
 // Fresh attempts go beside the older ones, because TCP doubles its own pauses and would miss the end of an outage.
 void FrameSession::search_round(double next_seconds) {
-  const double pause = overdue() ? kOverdueRetrySeconds : period_ / 2;
+  const double backoff = may_rest() ? std::min(kRetryPerSilence * silent_, kLongestRetrySeconds) : 0;
+  const double pause = overdue() ? std::max(kOverdueRetrySeconds, backoff) : period_ / 2;
   loop_.remove_timer(search_timer_);
   search_timer_ = loop_.add_timer(std::min(next_seconds, pause), [self = shared_from_this(), next_seconds, pause] {
     self->search_round(std::min(2 * next_seconds, pause));
@@ -391,7 +420,7 @@ void FrameSession::search_round(double next_seconds) {
       if (state_ == State::Ended) return;
     }
   }
-  const bool all = dials_ || !has_proven_target();
+  const bool all = dials_ || may_rest() || !has_proven_target();
   const bool leads =
       options_.sets_up && !ever_heard_ && static_cast<double>(now - begun_ns_) * 1e-9 < kFirstAddressLeadSeconds;
   for (size_t i = 0; i < targets_.size() && state_ != State::Ended; ++i) {
@@ -403,6 +432,7 @@ void FrameSession::search_round(double next_seconds) {
 void FrameSession::stop_search() {
   if (search_timer_ == 0) return;
   loop_.remove_timer(std::exchange(search_timer_, 0));
+  connect_error_ = 0;
   for (auto next = attempts_.begin(); next != attempts_.end();) {
     if (const auto attempt = next++; attempt->target != kOffered) discard(attempt);
   }
@@ -433,12 +463,13 @@ void FrameSession::connected(AttemptRef attempt, int error) {
   const bool may_be_firewall =
       is_persistent_ && !was_closed_ && is_open() && !targets_[attempt->target].address.is_loopback();
   const bool may_pass = may_be_firewall || (options_.sets_up && dials_ && !ever_heard_);
+  if (has_proven_target() ? is_proven(targets_[attempt->target]) : attempt->target == 0) connect_error_ = error;
   if (error != 0) return failed(attempt, std::strerror(error), error == ECONNREFUSED && !may_pass);
   reached_ = true;
   Target& target = targets_[attempt->target];
   target = {target.address, "connected, but no answer"};
-  if (dials_) {
-    Hello hello = hello_;
+  if (dials_ || may_rest()) {
+    Hello hello = dials_ ? hello_ : reversed_hello(hello_);
     hello.tag = static_cast<uint64_t>(hello_.purpose);
     if (ever_heard_) hello.purpose = Purpose::Resume;
     const Status said = attempt->connecting.send_all(&hello, sizeof hello, Deadline::after(0));
@@ -480,8 +511,8 @@ void FrameSession::end(End how, const std::string& why) {
   while (!attempts_.empty()) discard(attempts_.begin());
   if (connection_ != nullptr) std::exchange(connection_, nullptr)->close();
   kept_.clear();
-  const auto found = accepted_sessions().find(session_key(hello_));
-  if (found != accepted_sessions().end() && found->second == self) accepted_sessions().erase(found);
+  const auto found = routed_sessions().find(session_key(dials_ ? reversed_hello(hello_) : hello_));
+  if (found != routed_sessions().end() && found->second == self) routed_sessions().erase(found);
   if (was_open) options_.on_end(how, why);
 }
 

@@ -67,6 +67,9 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
     // The session is the first contact with its peer, and no probe of whether that lives. Until it is answered, a
     // refused connection is tried again, and the first address has a lead over the others.
     bool sets_up = false;
+    // Set at both ends or at neither, for sessions of which a process has thousands. An end then *rests* while all its
+    // frames are acknowledged and this is false: it only answers heartbeats, and silence does not count.
+    std::function<bool()> awaits_peer;
     std::function<void(const Frame&)> on_frame;
     // If it is set, the session calls heartbeat() itself, and then this.
     std::function<void()> on_heartbeat;
@@ -109,6 +112,12 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   // Its last part: "; tried ADDRESS (outcome), ...", or nothing.
   std::string attempts_text() const;
   double silent_seconds() const { return silent_; }
+  // Whether heartbeats are missing, so that other connections are being tried.
+  bool is_silent() const { return silent_ > 2 * period_; }
+  // Of the latest such try at the peer's best address; 0: there is none, or it has met no error.
+  int connect_error() const { return connect_error_; }
+  // Whether a persistent session has had one of the two signs that its peer is gone.
+  bool peer_may_be_gone() const;
   // Whether the peer's host has ever accepted a connection, as it does for a paused process too.
   bool was_reached() const { return reached_; }
   // Returns at once. The session goes on, for a bounded time, until the peer has all that was sent.
@@ -141,6 +150,8 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
 
   FrameSession(ProcessServer& server, const Hello& hello, bool dials, Options options);
   void start_heartbeats();
+  bool may_rest() const { return options_.awaits_peer != nullptr; }
+  bool rests() const;
 
   std::shared_ptr<FrameConnection> watch(Socket socket);
   AttemptRef attempt_of(const FrameConnection* connection);
@@ -151,7 +162,7 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   bool on_heartbeat(const Frame& frame);
   void deliver(const Frame& frame) const;
   void heard();
-  void acknowledge(uint32_t type, std::string_view payload);
+  void acknowledge(uint32_t type, std::string_view payload, bool asks = false);
   void adopt(AttemptRef attempt);
 
   void search();
@@ -193,6 +204,7 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   std::vector<Target> targets_;
   Address proven_;  // the peer's end of the latest connection
   std::list<Attempt> attempts_;
+  int connect_error_ = 0;
   EventLoop::TimerId search_timer_ = 0;  // 0: no search is under way
 };
 

@@ -128,7 +128,7 @@ void ProcessServer::pause(const std::shared_ptr<Socket>& listener, bool is_unix)
   // A connection without a hello after a second is probably not a rank's, and holds a descriptor that a rank could use.
   const uint64_t stale = seconds_from_now(kHelloSeconds - 1);
   while (!pending_hellos_.empty() && pending_hellos_.front()->deadline_ns <= stale)
-    drop(pending_hellos_.front(), "descriptors ran out");
+    settle_oldest_hello("descriptors ran out");
   loop_->unwatch(listener->fd());
   auto timer = std::make_shared<EventLoop::TimerId>(0);
   *timer = loop_->add_timer(0.1, [this, listener, is_unix, timer] {
@@ -138,8 +138,7 @@ void ProcessServer::pause(const std::shared_ptr<Socket>& listener, bool is_unix)
 }
 
 void ProcessServer::await_hello(Socket socket) {
-  if (pending_hellos_.size() >= kMaxPendingHellos)
-    drop(pending_hellos_.front(), "too many connections that say nothing");
+  if (pending_hellos_.size() >= kMaxPendingHellos) settle_oldest_hello("too many connections that say nothing");
   auto pending = std::make_shared<PendingHello>();
   pending->socket = std::move(socket);
   pending->deadline_ns = seconds_from_now(kHelloSeconds);
@@ -174,6 +173,13 @@ void ProcessServer::drop(const std::shared_ptr<PendingHello>& pending, const cha
   keep->socket.close();
 }
 
+// After a pause of this process the hello may be there, with data behind it that counts as delivered.
+void ProcessServer::settle_oldest_hello(const char* why) {
+  const std::shared_ptr<PendingHello> oldest = pending_hellos_.front();
+  read_hello(oldest);
+  if (oldest->socket.valid()) drop(oldest, why);
+}
+
 void ProcessServer::route(const Hello& hello, Socket socket) {
   const Key key = key_of(hello.communicator, hello.purpose, hello.destination);
   if (const auto found = handlers_.find(key); found != handlers_.end()) {
@@ -183,6 +189,9 @@ void ProcessServer::route(const Hello& hello, Socket socket) {
   if (const auto found = fallbacks_.find(static_cast<uint32_t>(hello.purpose)); found != fallbacks_.end()) {
     return (*found->second)(hello, std::move(socket));
   }
+  if (const auto found = expected_.find(key); found != expected_.end() && found->second.size() < kMaxParked) {
+    return found->second.push_back({hello, std::move(socket), UINT64_MAX});
+  }
   if (parked_.size() >= kMaxParked) return;
   parked_.emplace(key, Parked{hello, std::move(socket), seconds_from_now(kParkedSeconds)});
 }
@@ -190,7 +199,7 @@ void ProcessServer::route(const Hello& hello, Socket socket) {
 void ProcessServer::expire() {
   const uint64_t now = now_ns();
   while (!pending_hellos_.empty() && pending_hellos_.front()->deadline_ns <= now)
-    drop(pending_hellos_.front(), "no hello in time");
+    settle_oldest_hello("no hello in time");
   std::erase_if(parked_, [now](const auto& entry) { return entry.second.deadline_ns <= now; });
 }
 
@@ -200,6 +209,7 @@ void ProcessServer::register_handler(const CommId& communicator, Purpose purpose
   loop_->run([this, key, shared] {
     handlers_[key] = shared;
     std::vector<Parked> waiting;
+    if (auto expected = expected_.extract(key)) waiting = std::move(expected.mapped());
     const auto [first, last] = parked_.equal_range(key);
     for (auto entry = first; entry != last; ++entry) waiting.push_back(std::move(entry->second));
     parked_.erase(first, last);
@@ -207,11 +217,16 @@ void ProcessServer::register_handler(const CommId& communicator, Purpose purpose
   });
 }
 
+void ProcessServer::expect_handler(const CommId& communicator, Purpose purpose, int destination) {
+  loop_->run([&] { expected_.try_emplace(key_of(communicator, purpose, destination)); });
+}
+
 void ProcessServer::unregister_handler(const CommId& communicator, Purpose purpose, int destination) {
   const Key key = key_of(communicator, purpose, destination);
   const auto forget = [this, key] {
     handlers_.erase(key);
     parked_.erase(key);
+    expected_.erase(key);
   };
   // On the watch thread at once: a registration that follows there must not be undone.
   loop_->on_thread() ? forget() : loop_->post(forget);

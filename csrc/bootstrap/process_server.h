@@ -72,6 +72,9 @@ class ProcessServer {
 
   // Connections for (communicator, purpose, destination) go to `handler`, those parked first. Replaces an older one.
   void register_handler(const CommId& communicator, Purpose purpose, int destination, Handler handler);
+  // Until a handler is registered or unregistered, its connections wait without a limit: they may hold data that their
+  // sender counts as delivered.
+  void expect_handler(const CommId& communicator, Purpose purpose, int destination);
   // Also drops what is parked. Off the watch thread, a call of the handler may still be under way.
   void unregister_handler(const CommId& communicator, Purpose purpose, int destination);
   // Where no such handler is registered: takes all of `purpose` instead of parking.
@@ -128,6 +131,7 @@ class ProcessServer {
   void await_hello(Socket socket);
   void read_hello(const std::shared_ptr<PendingHello>& pending);
   void drop(const std::shared_ptr<PendingHello>& pending, const char* why);
+  void settle_oldest_hello(const char* why);
   void route(const Hello& hello, Socket socket);
   void expire();
 
@@ -139,6 +143,7 @@ class ProcessServer {
   std::map<uint32_t, std::shared_ptr<Handler>> fallbacks_;
   std::list<std::shared_ptr<PendingHello>> pending_hellos_;  // oldest first
   std::multimap<Key, Parked> parked_;
+  std::map<Key, std::vector<Parked>> expected_;
   std::function<void(const Status&)> on_accept_failure_;
   uint64_t report_accept_failure_ns_ = 0;     // 0: the last accept succeeded
   std::map<std::string, Address> listening_;  // by the address asked for

@@ -1,9 +1,12 @@
 #include "net_plugin/control.h"
 
 #include <algorithm>
+#include <cerrno>
+#include <cstdlib>
 #include <set>
 
 #include "base/env.h"
+#include "drivers/nccl/plugin_library.h"
 #include "ranks/peer_monitor.h"
 #include "transport/rail_map.h"
 
@@ -14,11 +17,30 @@ enum FrameKind : uint32_t {
   kPeer = 1,   // the rails of its device, and the record
   kIntroduce,  // from the sender: this connection introduces the agents
   kMember,     // of Membership
+  kPing,
+  kPong,
   kFirstOfDataPath = 16,
 };
 constexpr size_t kMaxControlBytes = 1 << 20;
 constexpr size_t kMaxKeptControlBytes = 16 << 20;
 constexpr size_t kMaxUnheardFrames = 4096;
+constexpr uint64_t kAnswerHoldsNs = 1'000'000'000;
+// How long one connect() of Linux takes to fail.
+constexpr double kNoNeighbourSeconds = 3;
+constexpr double kNoAnswerSeconds = 127;
+
+double retry_setting(const char* name, double usual) {
+  const std::string given = nccl::setting_of_nccl(name);
+  return given.empty() ? usual : std::strtod(given.c_str(), nullptr);
+}
+
+// NCCL's tries, between which its pause grows linearly. `error` is 0 where packets vanish.
+double seconds_to_connect(int error) {
+  static const double retries = retry_setting("NCCL_SOCKET_RETRY_CNT", 34);
+  static const double first_pause = retry_setting("NCCL_SOCKET_RETRY_SLEEP_MSEC", 100) / 1e3;
+  const double one_try = error == 0 ? kNoAnswerSeconds : error == EHOSTUNREACH ? kNoNeighbourSeconds : 0;
+  return (retries + 1) * (one_try + first_pause * retries / 2);
+}
 
 // The hosts whose agents a connection of this process introduces. One for each is enough. For the watch thread.
 std::set<std::string>& introduced_hosts() {
@@ -30,6 +52,13 @@ std::set<std::string>& introduced_hosts() {
 bool has_agent(const Peer& peer) { return peer.adapts && !peer.job.empty(); }
 
 }  // namespace
+
+Control::Control(const Process& process, const CommId& id, int rank, const std::vector<int>& rails)
+    : process_(process),
+      id_(id),
+      rank_(rank),
+      rails_{rails, rails},
+      waits_like_nccl_(!is_set("THESEUS_HEARTBEAT_TIMEOUT")) {}
 
 // A listener may accept several connections. Their senders draw the rail and channel of their hellos at random.
 CommId Control::id_of(const Hello& hello) {
@@ -59,6 +88,8 @@ std::shared_ptr<Control> Control::dial(const Process& process, const std::vector
 std::shared_ptr<Control> Control::accept(const Process& process, const std::vector<int>& rails, const Hello& hello,
                                          Socket socket) {
   auto control = std::make_shared<Control>(process, id_of(hello), kReceiver, rails);
+  // The sender may send over TCP long before NCCL accepts the connection.
+  process.server->expect_handler(control->id_, Purpose::Data, kReceiver);
   control->session_ = FrameSession::accept(*process.server, hello, std::move(socket), control->session_options());
   control->send_self();
   return control;
@@ -77,18 +108,38 @@ FrameSession::Options Control::session_options() {
   options.timeout = settings::heartbeat_timeout();
   options.sets_up = true;
   options.on_frame = [self](const Frame& frame) { self->take(frame); };
-  options.on_heartbeat = [self] {
-    const FrameSession& session = *self->session_;
-    if (self->rank_ == kSender && !session.was_reached() && session.overdue())
-      self->end("it " + session.silence_text());
-  };
+  options.on_heartbeat = [self] { self->on_heartbeat(); };
+  options.awaits_peer = [self] { return self->peers_.empty() || self->has_asked_; };
   options.on_end = [self](FrameSession::End, const std::string& why) { self->end(why); };
   return options;
 }
 
+void Control::on_heartbeat() {
+  const FrameSession& session = *session_;
+  is_silent_ = session.is_silent();
+  is_overdue_ = session.overdue();
+  may_have_ended_ = session.peer_may_be_gone();
+  const bool may_be_paused = session.was_reached() && session.connect_error() == 0;
+  is_unreachable_ = is_overdue_ && !may_be_paused &&
+                    (!waits_like_nccl_ || session.silent_seconds() > seconds_to_connect(session.connect_error()));
+  if (!is_unreachable_ || rank_ != kSender || !peers_.empty()) return;
+  end(waits_like_nccl_ ? "it has not answered for " + std::to_string(static_cast<int>(session.silent_seconds())) +
+                             " s (NCCL_SOCKET_RETRY_CNT)" + session.attempts_text()
+                       : "it " + session.silence_text());
+}
+
+bool Control::answers() {
+  if (now_ns() < answer_holds_until_ns_) return true;
+  if (!has_asked_.exchange(true)) send(kPing, {});
+  return false;
+}
+
 // Destructors call this, and shared_from_this() may throw.
 void Control::close(std::string why) {
-  process_.server->loop().post([self = weak_from_this().lock(), why = std::move(why)] { self->end(why); });
+  process_.server->loop().post([self = weak_from_this().lock(), why = std::move(why)] {
+    self->end(why);
+    self->process_.server->unregister_handler(self->id_, Purpose::Data, self->rank_);
+  });
 }
 
 void Control::listen(Listener listener) {
@@ -127,6 +178,11 @@ void Control::take(const Frame& frame) {
     meet(std::move(*other), rails);
   } else if (frame.type >= kFirstOfDataPath && unheard_.size() < kMaxUnheardFrames) {
     listener_ ? listener_(frame) : unheard_.push_back(frame);
+  } else if (frame.type == kPing) {
+    send(kPong, {});
+  } else if (frame.type == kPong) {
+    answer_holds_until_ns_ = now_ns() + kAnswerHoldsNs;
+    has_asked_ = false;
   } else if (frame.type == kIntroduce && rank_ == kReceiver && !peers_.empty() && membership_ == nullptr) {
     introduce_agents();
   } else if (frame.type == kMember && membership_ != nullptr) {
@@ -145,6 +201,7 @@ void Control::send_self() {
 
 void Control::meet(Peer other, const std::vector<int>& rails) {
   session_->add_addresses(listeners_of(process_.self, other));
+  session_->set_persistent(true);
   {
     const std::lock_guard lock(mutex_);
     peers_.assign(2, process_.self);

@@ -2,11 +2,13 @@
 // agents to each other, open queue pairs, and learn from its end that the other has left. It outlives resets and moves
 // between NICs.
 //
-// The watch thread serves it, so neither end waits for the other to call the plugin. Once it is set up, silence does
-// not end it: RDMA may work where TCP does not, and NCCL waits for a paused rank.
+// The watch thread serves it, so neither end waits for the other to call the plugin. Once it is set up, neither
+// silence nor a firewall ends it: RDMA may work where TCP does not, and NCCL waits for a paused rank. It sends nothing
+// while the data path has no use for it.
 #pragma once
 
 #include <array>
+#include <atomic>
 #include <functional>
 #include <memory>
 #include <mutex>
@@ -24,6 +26,9 @@ namespace theseus::nccl_net {
 inline constexpr int kSender = 0;
 inline constexpr int kReceiver = 1;
 
+// For how long Linux retransmits by default, and so the outage that NCCL's sockets survive.
+inline constexpr double kTcpRetrySeconds = 925;
+
 class Control : public std::enable_shared_from_this<Control> {
  public:
   // Both stay open until close(), or until the other end closes.
@@ -36,8 +41,7 @@ class Control : public std::enable_shared_from_this<Control> {
   static CommId id_of(const Hello& hello);
   // `rank`: kSender or kReceiver. `rails`: of the device that NCCL has chosen for this end; none if that is a device
   // of the site's plugin.
-  Control(const Process& process, const CommId& id, int rank, const std::vector<int>& rails)
-      : process_(process), id_(id), rank_(rank), rails_{rails, rails} {}
+  Control(const Process& process, const CommId& id, int rank, const std::vector<int>& rails);
   void close(std::string why = "it was closed here");
 
   // Frames of the data path, whose types are from 16 on. The listener runs on the watch thread. It gets all that have
@@ -58,9 +62,23 @@ class Control : public std::enable_shared_from_this<Control> {
   const std::shared_ptr<Departures>& departures() const { return departures_; }
   bool other_has_left() const { return departures_->count() > 0; }
 
+  // Whether the connection waits wherever NCCL's would. It does unless the user has set THESEUS_HEARTBEAT_TIMEOUT.
+  bool waits_like_nccl() const { return waits_like_nccl_; }
+  // Whether the other end has answered within the last second. If not, it is asked. A data path gives up nothing that
+  // still works without this, because the replacement needs the session.
+  bool answers();
+  // These four are false unless an answer or an acknowledgement is due.
+  bool is_silent() const { return is_silent_; }
+  bool is_overdue() const { return is_overdue_; }
+  // Its process has ended, or a firewall makes it seem so. A failure of the data path tells which.
+  bool may_have_ended() const { return may_have_ended_; }
+  // NCCL would have given up connecting to it.
+  bool is_unreachable() const { return is_unreachable_; }
+
  private:
   // These run on the watch thread.
   FrameSession::Options session_options();
+  void on_heartbeat();
   void take(const Frame& frame);
   void send_self();
   void meet(Peer other, const std::vector<int>& rails);
@@ -78,6 +96,10 @@ class Control : public std::enable_shared_from_this<Control> {
   std::shared_ptr<Membership> membership_;
   Listener listener_;
   std::vector<Frame> unheard_;  // before listen()
+  std::atomic<bool> has_asked_{false};
+  std::atomic<uint64_t> answer_holds_until_ns_{0};
+  std::atomic<bool> is_silent_{false}, is_overdue_{false}, may_have_ended_{false}, is_unreachable_{false};
+  const bool waits_like_nccl_;
 };
 
 }  // namespace theseus::nccl_net

@@ -65,20 +65,27 @@ class Attempt {
 
   Result<std::shared_ptr<Control>> advance() {
     abandoned_ = Deadline::after(settings::init_timeout());
+    seems_abandoned_ = false;
     const Result<bool> met = control_->has_met();
     if (!met.ok()) return Status(met.status().code(), "cannot connect to " + host_ + ": " + met.status().message());
     if (*met) return std::exchange(control_, nullptr);
     if (!answer_.expired()) return std::shared_ptr<Control>();
     return Status::remote("the process at " + host_ + " has not answered within THESEUS_INIT_TIMEOUT");
   }
-  // NCCL does not say so when it gives up.
-  bool abandoned() const { return abandoned_.expired(); }
+  // NCCL does not say so when it gives up. The time must pass twice, since once may be a pause of this process.
+  bool abandoned() {
+    if (!abandoned_.expired()) return false;
+    abandoned_ = Deadline::after(settings::init_timeout());
+    return std::exchange(seems_abandoned_, true);
+  }
 
  private:
   const std::string host_;
   std::shared_ptr<Control> control_;
-  const Deadline answer_ = Deadline::after(settings::init_timeout());
+  const Deadline answer_ =
+      is_set("THESEUS_INIT_TIMEOUT") ? Deadline::after(settings::init_timeout()) : Deadline::never();
   Deadline abandoned_ = Deadline::never();
+  bool seems_abandoned_ = false;
 };
 
 }  // namespace
@@ -123,7 +130,8 @@ Result<std::shared_ptr<Control>> connect_to(const Process& process, const std::v
   const auto [attempt, is_new] = attempts.try_emplace(target->listener, process, rails, *target);
   Result<std::shared_ptr<Control>> control = attempt->second.advance();
   if (!control.ok() || *control != nullptr) attempts.erase(attempt);
-  if (is_new) std::erase_if(attempts, [](const auto& each) { return each.second.abandoned(); });
+  for (auto each = attempts.begin(); is_new && each != attempts.end();)
+    each = each->second.abandoned() ? attempts.erase(each) : std::next(each);
   return control;
 }
 

@@ -157,8 +157,8 @@ Result<std::unique_ptr<MultiRail>> open_rails(const CommId& communicator, int ra
            : TcpBackend::open(communicator, rank, ranks, std::move(nics));
   if (!backend.ok()) return backend.status();
   options.counted_rails = static_cast<int>(own.rails.size());
-  options.patience = own.patience;
-  Socket::allow_stall(own.patience);
+  options.patience = std::max(options.patience, own.patience);
+  Socket::allow_stall(options.patience);
   options.rank_anew = [](uint64_t key) { return Ranking().of(key); };
   return std::make_unique<MultiRail>(std::move(*backend), rank, std::move(remote), std::move(options));
 }

@@ -38,9 +38,10 @@ struct Route {
   RailAddress address;  // the peer's
   std::string path;     // NetBackend::describe_path
   NicId peer_nic = 0;
-  uint32_t generation = 0;  // how often its sender has connected before
-  int peer_rail = 0;        // the peer's number for its NIC, by which it accepts the connection
-  int pair = 0;             // the number that both ranks have for these two NICs
+  uint32_t generation = 0;      // how often its sender has connected before
+  int peer_rail = 0;            // the peer's number for its NIC, by which it accepts the connection
+  int pair = 0;                 // the number that both ranks have for these two NICs
+  bool like_plain_tcp = false;  // see MultiRailOptions
 
   // "rank 3 (node7) over rail 1 (10.0.1.1 - 10.0.1.7:4321)"
   std::string describe() const {

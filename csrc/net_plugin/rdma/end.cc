@@ -1,7 +1,9 @@
 #include "net_plugin/rdma/end.h"
 
 #include <algorithm>
+#include <atomic>
 #include <cmath>
+#include <map>
 
 #include "base/clock.h"
 #include "base/env.h"
@@ -14,6 +16,39 @@ namespace {
 
 constexpr double kTurnSeconds = 0.05;
 constexpr uint64_t kStagingRetryNs = 1'000'000'000;
+
+// All ends share a timer, since the loop looks at every timer whenever it wakes. From any thread.
+class EndTurns {
+ public:
+  static EndTurns& get() {
+    static auto& turns = *new EndTurns;
+    return turns;
+  }
+
+  uint64_t add(EventLoop& loop, std::function<void()> turn) {
+    const uint64_t id = ++last_id_;
+    loop.post([this, &loop, id, turn = std::move(turn)] {
+      if (turns_.empty()) timer_ = loop.add_timer(kTurnSeconds, [this] { run(); });
+      turns_[id] = turn;
+    });
+    return id;
+  }
+  void remove(EventLoop& loop, uint64_t id) {
+    loop.post([this, &loop, id] {
+      turns_.erase(id);
+      if (turns_.empty()) loop.remove_timer(timer_);
+    });
+  }
+
+ private:
+  void run() const {
+    for (const auto& [id, turn] : turns_) turn();
+  }
+
+  std::atomic<uint64_t> last_id_{0};
+  std::map<uint64_t, std::function<void()>> turns_;  // this and the next: for the loop's thread
+  EventLoop::TimerId timer_ = 0;
+};
 
 }  // namespace
 
@@ -45,7 +80,7 @@ Status RdmaEnd::open() {
   };
   const std::lock_guard lock(mutex_);
   EventLoop& loop = service_->loop();
-  timer_ = loop.add_timer(kTurnSeconds, [with_end] {
+  turn_ = EndTurns::get().add(loop, [with_end] {
     with_end([](RdmaEnd& self) {
       self.on_turn(now_ns());
       self.warn_of_staging();
@@ -76,7 +111,7 @@ void RdmaEnd::fail(const Status& why) {
   status_ = failure(why);
   stop_lanes();
   control_->close();
-  if (service_ != nullptr) service_->loop().remove_timer(timer_);
+  if (service_ != nullptr) EndTurns::get().remove(service_->loop(), turn_);
 }
 
 Result<void*> RdmaEnd::register_memory(const Memory& memory) {

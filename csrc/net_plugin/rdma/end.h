@@ -71,7 +71,7 @@ class RdmaEnd : public End, public std::enable_shared_from_this<RdmaEnd> {
 
  private:
   verbs::Service* service_ = nullptr;
-  EventLoop::TimerId timer_ = 0;
+  uint64_t turn_ = 0;  // its id among the turns of all ends
   std::optional<PinnedBuffer::Claim> claim_;
   uint64_t make_staging_at_ns_ = 0;  // the earliest next attempt
   Status staging_failure_;           // of the last one

@@ -15,6 +15,7 @@ namespace {
 // A longer time between two turns is a pause of the process.
 constexpr uint64_t kLongestTurnNs = 200'000'000;
 constexpr uint64_t kLongestPeerPauseNs = 1'800'000'000'000;
+constexpr uint64_t kAskPeerNs = 1'000'000'000;
 constexpr int64_t kNcclDefault = -2;
 constexpr uint64_t kDefaultRoutingThreshold = 8192;
 
@@ -231,14 +232,18 @@ void RdmaSender::on_turn(uint64_t now) {
   poll();
   if (!status_.ok()) return;
   for (size_t index = 0; index < paths_.size(); ++index) {
-    pairs_->set_port(index, ports_.by_path[index]->status());
+    // A queue pair outlives a short loss of its link.
+    const Status port = ports_.by_path[index]->status();
+    if (port.ok() || !has_path(usable_, index) || control_->answers()) pairs_->set_port(index, port);
     Path& path = *paths_[index];
     if (path.meter.backlogged()) path.meter.sample(now, path.bytes_in_flight, 0, false);
   }
   const bool awaits_peer = std::exchange(lacks_offer_, false) || unreleased_slots_ != 0;
   pairs_->tick(now, {.in_use = awaits_peer || unfinished_ > 0 || arrived_ != arrived_at_turn_,
-                     .awaits_peer = awaits_peer,
-                     .suspect = detours_->suspect(now)});
+                     .awaits_peer = awaits_peer || (stuck_ns_ > 0 && control_->is_silent()),
+                     .peer_is_silent = control_->is_silent(),
+                     .suspect = detours_->suspect(now),
+                     .peer_answers = [this] { return control_->answers(); }});
   update_lanes();
   for (auto next = lanes_.begin(); next != lanes_.end();) {
     const Lane& lane = *next++;
@@ -246,6 +251,20 @@ void RdmaSender::on_turn(uint64_t now) {
   }
   release_unused_staging(step_ns);
   check_progress(step_ns);
+}
+
+// A silent peer may be paused, or only lack its control network. As under NCCL, it counts as dead when a NIC says so.
+bool RdmaSender::is_left_to_nics() const {
+  const auto has_failed = [](const Lane& lane) { return lane.life.state == State::Stopped && lane.life.busy(); };
+  return control_->waits_like_nccl() && peer_was_silent_ && std::ranges::none_of(lanes_, has_failed) &&
+         (usable_ != 0 || !control_->is_unreachable());
+}
+
+// Probes also stand still when a paused receiver has run out of receives. And NCCL sends none, so it survives any
+// outage that ends before the receiver posts.
+bool RdmaSender::may_wait_for_receiver() const {
+  const bool is_idle = unfinished_ == 0 && control_->waits_like_nccl() && !control_->may_have_ended();
+  return (usable_ != 0 || is_idle) && stuck_ns_ < kLongestPeerPauseNs;
 }
 
 // A sender waits for an offer for as long as it has a lane, since the receiver may have nothing to post yet. Without
@@ -256,14 +275,18 @@ void RdmaSender::check_progress(uint64_t step_ns) {
   const bool awaits_release = unreleased_slots_ != 0 && unacknowledged_slots_ == 0;
   const bool can_send = unfinished_ > 0 && !awaits_release;
   const bool waits = can_send || (is_cut_off && (unfinished_ > 0 || awaits_offer_));
-  stuck_ns_ = moved || !waits ? 0 : stuck_ns_ + step_ns;
+  const bool was_silent = std::exchange(peer_was_silent_, control_->is_silent());
+  stuck_ns_ = moved || !waits || (was_silent && !peer_was_silent_) ? 0 : stuck_ns_ + step_ns;
+  if (stuck_ns_ > kAskPeerNs) (void)control_->answers();
   if (stuck_ns_ == 0 || static_cast<double>(stuck_ns_) <= 1e9 * seconds_to_give_up()) return;
-  // Probes also stand still when a paused receiver has run out of receives. In any other case a NIC has given up by
-  // now, but Soft-RoCE never does.
-  if (!can_send && usable_ != 0 && stuck_ns_ < kLongestPeerPauseNs) return;
+  if (!is_left_to_nics() && (can_send || !may_wait_for_receiver())) give_up();
+}
+
+void RdmaSender::give_up() {
   std::string why = "nothing has arrived for " + std::to_string(stuck_ns_ / 1'000'000'000) +
                     " s (THESEUS_HEARTBEAT_TIMEOUT, NCCL_IB_TIMEOUT)";
   if (const Status here = staging_failure(); !here.ok()) why += "; " + here.message();
+  if (peer_was_silent_) why += "; the peer does not answer on the control network";
   if (!remote_.failure.empty()) why += "; at the peer, " + remote_.failure;
   for_paths(first_paths(paths_.size()) & ~(usable_ & ~pairs_->troubled()), [&](size_t path) {
     const Status& failure = pairs_->failure(path);

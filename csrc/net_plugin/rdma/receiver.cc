@@ -21,9 +21,10 @@ void RdmaReceiver::on_open() {
 
 Result<Request*> RdmaReceiver::post(std::span<const Buffer> buffers) {
   const std::lock_guard lock(mutex_);
-  if (!status_.ok()) [[unlikely]] {
+  // A probe may have shown a lane since the last turn, which spares the offer the control session.
+  if (!status_.ok() || offer_lane_ == nullptr) [[unlikely]] {
     poll();
-    return has_ended() ? status_ : Result<Request*>(nullptr);
+    if (!status_.ok()) return has_ended() ? status_ : Result<Request*>(nullptr);
   }
   const uint32_t first = next_;
   const auto count = static_cast<uint32_t>(buffers.size());
@@ -216,8 +217,17 @@ void RdmaReceiver::on_turn(uint64_t /*now*/) {
   poll();
   for (Lane& lane : lanes_) {
     const verbs::Port& port = *ports_.by_path[lane.path];
-    if (lane.queues != nullptr && !port.up()) stop(lane, port.address().status());
+    if (lane.queues != nullptr && !port.up() && control_->answers()) stop(lane, port.address().status());
+    if (lane.stopped && control_->is_overdue()) check_sender(lane);
   }
+}
+
+// A sender that has ended or vanished replaces no lane.
+void RdmaReceiver::check_sender(const Lane& stopped) {
+  const auto waits = [&](const Slot& slot) { return slot.taken && !slot.complete && slot.offered_on == stopped.id; };
+  if (std::ranges::none_of(slots_, waits)) return;
+  fail(Status::remote("the sender answers neither over " + ports_.by_path[stopped.path]->name() +
+                      " nor on the control network (THESEUS_HEARTBEAT_TIMEOUT, NCCL_IB_TIMEOUT)"));
 }
 
 // NCCL does this when it aborts. Another connection may share the key, so only the end of the lanes keeps writes out.
@@ -291,6 +301,11 @@ bool RdmaReceiver::take_stop(WireReader& in) {
     if (staged_[slot].released_on == lane->id) signal_release(slot);
   }
   lanes_.erase(lane);
+  // The other lanes may stay idle until an offer comes.
+  for (Lane& other : lanes_) {
+    const bool works = other.queues != nullptr && other.arrived > 0;
+    if (offer_lane_ == nullptr && works && has_path(ports_.own, other.path)) offer_lane_ = &other;
+  }
   return in.at_end() && !malformed_;
 }
 

@@ -66,6 +66,7 @@ class RdmaReceiver final : public RdmaEnd {
   bool is_complete(uint32_t first) const;
   void send_offers(uint32_t first, uint32_t count);
   void signal_offer(uint32_t slot);
+  void check_sender(const Lane& stopped);
   void poll();
   Status poll(Lane& lane);
   void stop(Lane& lane, const Status& why);

@@ -115,7 +115,10 @@ class RdmaSender final : public RdmaEnd {
   void choose_carriers();
   bool take_opened(WireReader& in);
   bool take_stopped(WireReader& in);
+  bool is_left_to_nics() const;
+  bool may_wait_for_receiver() const;
   void check_progress(uint64_t step_ns);
+  void give_up();
   std::string describe(size_t path) const;
 
   std::array<Send, kSlots> sends_;
@@ -146,6 +149,7 @@ class RdmaSender final : public RdmaEnd {
   // For the turns.
   bool lacks_offer_ = false;   // a send was refused since the last one
   bool awaits_offer_ = false;  // the latest send was
+  bool peer_was_silent_ = false;
   uint64_t turn_at_ns_ = 0;
   uint64_t arrived_at_turn_ = 0;
   uint64_t stuck_ns_ = 0;  // for which messages have waited, and no piece has arrived

@@ -79,7 +79,7 @@ void WrappedEnd::check_own_link() {
   if (own_ == nullptr || own_->status().ok()) return;
   const Code code = own_->status().code();
   const bool is_of_network = code == Code::SystemError || code == Code::RemoteError || code == Code::Timeout;
-  if (!is_of_network || nics_.size() == 1 || other_has_left_) fail(own_->status());
+  if (!is_of_network || nics_.size() == 1 || other_has_left_ || control_->may_have_ended()) fail(own_->status());
 }
 
 NicId WrappedEnd::id_of(size_t path) const {

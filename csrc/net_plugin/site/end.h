@@ -35,6 +35,10 @@ class WrappedEnd : public End, public std::enable_shared_from_this<WrappedEnd> {
   void fail(const Status& why);
   // Fails if the own link has an error that no other path can mend.
   void check_own_link();
+  // For a wait that only the control session can end, so that the site's plugin would not tell of a dead peer.
+  bool seems_deserted() const {
+    return other_has_left_ || (!control_->answers() && control_->may_have_ended() && control_->is_unreachable());
+  }
   NicId id_of(size_t path) const;
 
   // Whether only the own NIC may access this region.

@@ -164,7 +164,7 @@ bool Receiver::is_received(Operation& receive) {
   test_own(receive);
   for (size_t index = 0; index < receive.arrivals.size(); ++index) {
     if (receive.has_arrived(index)) continue;
-    if (receive.arrivals[index].divided && other_has_left_) fail(sender_has_left());
+    if (receive.arrivals[index].divided && seems_deserted()) fail(sender_has_left());
     return false;
   }
   return true;

@@ -14,7 +14,7 @@ Result<bool> Sender::establish() {
   }
   if (own_ == nullptr || !own_->establish()) {
     if (own_ != nullptr && !own_->status().ok()) fail(own_->status());
-    if (own_ == nullptr && other_has_left_) fail(receiver_has_left());
+    if (own_ == nullptr && seems_deserted()) fail(receiver_has_left());
     THESEUS_TRY(failure_);
     return false;
   }
@@ -64,7 +64,7 @@ Result<Request*> Sender::post(std::span<const Buffer> buffers) {
   stream.refused = !start(send);
   if (stream.refused) {
     if (!reopens_) check_own_link();
-    if ((divides_ || !is_agreed()) && other_has_left_) fail(receiver_has_left());
+    if ((divides_ || !is_agreed()) && seems_deserted()) fail(receiver_has_left());
     THESEUS_TRY(failure_);
     return nullptr;
   }
@@ -112,7 +112,7 @@ Result<bool> Sender::test(Request& request, int* sizes) {
   if (failure_.ok() && !is_done()) advance();
   if (!is_done()) {
     if (!reopens_) check_own_link();
-    if (!has_arrived() && other_has_left_) fail(receiver_has_left());
+    if (!has_arrived() && seems_deserted()) fail(receiver_has_left());
     THESEUS_TRY(failure_);
     return false;
   }
@@ -158,7 +158,8 @@ void Sender::advance() {
   if (detours_->active() != was_active) {
     log_detour("the path from " + nics_[0].name + " to " + control_->other().host_name, *detours_);
   }
-  set_division(reopens_ || (detours_->active() && can_detour()));
+  // Divided messages wait for reports, so a slow device is better than a detour without the control session.
+  set_division(reopens_ || (detours_->active() && can_detour() && (divides_ || control_->answers())));
 }
 
 void Sender::set_division(bool divides) {

@@ -104,6 +104,7 @@ class Sender final : public WrappedEnd {
   bool pieces_are_awaited() const;
   bool has_lost_message() const;
   std::string obstacle() const;
+  uint64_t longest_stall_ns() const;
   void watch_own_link();
   void reopen_own_link();
   void abandon_own_link();

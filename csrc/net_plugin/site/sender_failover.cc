@@ -90,6 +90,11 @@ void Sender::give_up(const std::string& why) {
                       "; mend the NIC or exclude it, and restart the job"));
 }
 
+// A plugin that has reported no error may yet deliver, as one on TCP does after an outage.
+uint64_t Sender::longest_stall_ns() const {
+  return control_->waits_like_nccl() && own_works() ? static_cast<uint64_t>(1e9 * kTcpRetrySeconds) : patience_ns_;
+}
+
 void Sender::watch_own_link() {
   const bool is_broken = !reopens_ && !own_works();
   if (paths_ == 1) return is_broken ? give_up(obstacle()) : void();
@@ -100,7 +105,7 @@ void Sender::watch_own_link() {
     has_asked_ = true;
     ask_at_ns_ = now_ns_ + pause_ns;
   }
-  if (static_cast<uint64_t>(stalls_) * pause_ns > patience_ns_) {
+  if (static_cast<uint64_t>(stalls_) * pause_ns > longest_stall_ns()) {
     const std::string why = obstacle();
     return give_up(why.empty() ? "the detours deliver nothing either" : why);
   }

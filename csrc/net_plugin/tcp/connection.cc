@@ -12,6 +12,7 @@ namespace {
 constexpr size_t kMaxRequests = size_t{32} * kMaxGrouped;  // as many as NCCL has
 constexpr unsigned kChannels = 1 << 16;
 constexpr int kPortSlots = 4;
+constexpr uint64_t kLookForDeadPeerNs = 500'000'000;
 
 }  // namespace
 
@@ -35,6 +36,8 @@ Status TcpEnd::open() {
   Result<MultiRailOptions> options = MultiRailOptions::of_this_process(sizeof(PieceHeader) + kPieceBytes, kPortSlots);
   if (!options.ok()) return options.status();
   options->own_rails = rails.primary;
+  options->like_plain_tcp = true;
+  if (control_->waits_like_nccl()) options->patience = kTcpRetrySeconds;
   options->departures = control_->departures();
   // NCCL may make no further call here while the other end waits.
   options->departures->on_failure([weak = std::weak_ptr(control_)](const Status& failure) {
@@ -111,8 +114,34 @@ Result<bool> TcpEnd::test(Request& request, int* sizes) {
   return true;
 }
 
+// Whether NCCL's socket on the own path would have reported an error, and the other end gives no sign of life.
+bool TcpEnd::is_broken(int channel) {
+  bool has_worked = false;
+  if (control_->rank() == kSender) {
+    const Result<SendPort*> found = network_->send_port(kReceiver, rails_[0], channel);
+    const auto* const port = found.ok() ? static_cast<RailSendPort*>(*found) : nullptr;
+    if (port == nullptr || !port->lost()) return false;
+    has_worked = port->window().acknowledged() > 0;
+  } else {
+    const Result<RecvPort*> found = network_->recv_port(kSender, rails_[0], channel);
+    const auto* const port = found.ok() ? static_cast<RailRecvPort*>(*found) : nullptr;
+    if (port == nullptr || port->open()) return false;
+    has_worked = port->connected();
+  }
+  return !control_->answers() && (has_worked || control_->is_unreachable());
+}
+
+// A process that ends with unread frames resets its control connection, as a firewall does.
+void TcpEnd::look_for_dead_peer() {
+  look_at_ns_ = now_ns() + kLookForDeadPeerNs;
+  if (std::ranges::any_of(tags_, [this](const auto& each) { return is_broken(each.first); }) &&
+      control_->may_have_ended())
+    control_->close("its connections have ended");
+}
+
 void TcpEnd::progress() {
   if (!status_.ok()) return;
+  if (now_ns() >= look_at_ns_) look_for_dead_peer();
   if (const Status status = advance(); !status.ok()) fail(status);
 }
 

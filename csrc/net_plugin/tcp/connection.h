@@ -74,11 +74,14 @@ class TcpEnd : public End {
   // Whether this end could use RDMA, so that only the other end forces TCP.
   bool has_rdma() const { return control_->both()[static_cast<size_t>(control_->rank())].rdma.usable; }
   Result<int> channel_of(int tag);
+  bool is_broken(int channel);
+  void look_for_dead_peer();
   void progress();
   void fail(const Status& why);
 
   std::mutex mutex_;
   Status status_;
+  uint64_t look_at_ns_ = 0;
   std::list<Group> requests_;
   std::map<int, int> tags_;         // by channel
   std::unique_ptr<GpuCopies> gpu_;  // null until GPU memory is registered

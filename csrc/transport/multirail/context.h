@@ -23,7 +23,8 @@ struct RailContext {
   int slots = 0;
   Pacing* pacing = nullptr;  // null: no virtual NICs
   mutable MemoryRegistry memory{*backend};
-  double patience = 0;         // see MultiRailOptions
+  double patience = 0;  // for this and the next, see MultiRailOptions
+  bool like_plain_tcp = false;
   bool reconnects = false;     // broken connections are replaced (sender.h)
   bool offers_always = false;  // MultiRail::post_all_buffers()
   bool threaded = false;       // ports defer long messages to ParallelRails

@@ -38,7 +38,8 @@ bool RailDepartures::stalled(const RailRecvPort& port, uint64_t now) {
   LastProgress& last = last_progress_[&port];
   const uint64_t amount = port.bytes_read() + port.receipt().complete;
   if (last.at_ns == 0 || amount != last.amount) last = {amount, now};
-  return static_cast<double>(now - last.at_ns) > settings::heartbeat_timeout() * 1e9;
+  const double seconds = std::max(settings::heartbeat_timeout(), context_.like_plain_tcp ? context_.patience : 0);
+  return static_cast<double>(now - last.at_ns) > seconds * 1e9;
 }
 
 }  // namespace theseus

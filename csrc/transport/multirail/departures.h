@@ -28,7 +28,7 @@ class RailDepartures {
   bool exhausted(RailRecvPort& port, FailoverReceiver& spares);
 
  private:
-  // Whether the port has received nothing for the heartbeat timeout.
+  // Whether the port has received nothing for as long as an outage may last.
   bool stalled(const RailRecvPort& port, uint64_t now);
 
   struct LastProgress {

@@ -82,6 +82,7 @@ MultiRail::MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<
       background_([this] { return progress_in_background(); }, departures_.get()) {
   rails_.resize(static_cast<size_t>(context_.backend->rails()));
   context_.patience = options.patience;
+  context_.like_plain_tcp = options.like_plain_tcp;
   context_.reconnects = failover_enabled_ && departures_.get() != nullptr && context_.backend->can_reconnect();
   context_.threaded =
       options.threads > 0 && rails_.size() > 1 && context_.backend->has_independent_connections() && !context_.paced();
@@ -126,6 +127,7 @@ Result<Route> MultiRail::route_to(int peer, int pair, int channel) const {
       peer, other.host, ends.own < counted_rails_ ? other.identity : "", ends.own, channel, other.rails[far_end], {}};
   route.peer_rail = ends.peer;
   route.pair = pair;
+  route.like_plain_tcp = context_.like_plain_tcp;
   if (far_end < other.nics.size()) route.peer_nic = other.nics[far_end];
   Result<std::string> path = context_.backend->describe_path(route);
   if (!path.ok()) return path.status();
@@ -254,7 +256,8 @@ double MultiRail::seconds_to_outlast(double outage_seconds) {
 // An error once no connection to the port's peer has delivered anything for the time limit. Patience is for outages,
 // not for an address that has never worked.
 Status MultiRail::check_reachable(const RailSendPort& port, uint64_t now) const {
-  const bool patient = context_.patience > settings::heartbeat_timeout() && port.window().acknowledged() > 0;
+  const bool patient = context_.patience > settings::heartbeat_timeout() &&
+                       (port.window().acknowledged() > 0 || context_.like_plain_tcp);
   const double seconds = patient ? context_.patience : settings::heartbeat_timeout();
   const auto limit_ns = static_cast<uint64_t>(seconds_to_outlast(seconds) * 1e9);
   if (std::min(port.waiting_ns(now), port.sender().unheard_ns(now)) <= limit_ns) return {};
@@ -263,10 +266,12 @@ Status MultiRail::check_reachable(const RailSendPort& port, uint64_t now) const 
     if (spare->unheard_ns(now) <= limit_ns) return {};
     if (spare->route().pair != port.route().pair) tried += "; " + spare->last_failure();
   }
+  const char* const of_patience =
+      context_.like_plain_tcp ? "THESEUS_HEARTBEAT_TIMEOUT sets another limit" : "the group's timeout";
   std::ostringstream text;
   // Other ranks get this text too, the peer among them.
   text << "rank " << rank_ << " has had no path to rank " << port.peer() << " (" << port.route().host << ") for "
-       << seconds << " s (" << (patient ? "the group's timeout" : "THESEUS_HEARTBEAT_TIMEOUT") << "): " << tried;
+       << seconds << " s (" << (patient ? of_patience : "THESEUS_HEARTBEAT_TIMEOUT") << "): " << tried;
   return Status::remote(text.str());
 }
 

@@ -48,6 +48,9 @@ struct MultiRailOptions {
   // The urgency of a coflow's key at the job's present level; called from any thread. Null: levels do not change.
   std::function<Urgency(uint64_t key)> rank_anew = nullptr;
   double patience = 0;  // seconds for which a peer may be out of reach, if above THESEUS_HEARTBEAT_TIMEOUT
+  // For a user that replaces plain sockets, and may end without deliver(). Patience holds from the first message on,
+  // and what the kernel has taken stays with it while no rail delivers anything.
+  bool like_plain_tcp = false;
 
   // With the failover, virtual NICs and watch thread that this process's settings give.
   static Result<MultiRailOptions> of_this_process(size_t slot_bytes, int slots);

@@ -62,7 +62,7 @@ Status RailSender::check(uint64_t now, bool heard_elsewhere, double patience) {
     return {};
   }
   if (silent_since_ns_ == 0) silent_since_ns_ = now;
-  const double limit = context_.reconnects ? silence_limit() : std::max(patience, settings::heartbeat_timeout());
+  const double limit = std::max(patience, context_.reconnects ? silence_limit() : settings::heartbeat_timeout());
   if (static_cast<double>(now - silent_since_ns_) <= limit * 1e9 || (heard_elsewhere && !context_.reconnects))
     return {};
   return Status::remote("lost the connection while sending to " + route_.describe() + ": Connection timed out" +

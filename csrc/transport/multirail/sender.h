@@ -40,7 +40,7 @@ class RailSender {
   Status establish();
   Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit);
   // An error if the connection has broken with bytes undelivered, or if the peer's host has ignored them for too long.
-  // A connection that cannot be replaced is kept while the peer is heard on another rail, and for `patience` seconds.
+  // A connection is kept for `patience` seconds and, if it cannot be replaced, while the peer is heard on another rail.
   Status check(uint64_t now, bool heard_elsewhere, double patience = 0);
 
   void close(const Status& why);

@@ -135,6 +135,7 @@ void QueuePairSet::advance_timers(Pair& pair, uint64_t step_ns) {
 
 void QueuePairSet::check(Pair& pair, const Conditions& conditions) {
   if (pair.state == State::Opening) {
+    if (conditions.peer_is_silent && conditions.peer_answers != nullptr) pair.unchanged_ns = 0;
     const bool cut_off = conditions.peer_is_silent && ready() == 0;
     if (pair.unchanged_ns <= (cut_off ? kFirstStallTimeoutNs : kOpeningTimeoutNs)) return;
     return fail(pair, Status::remote("a queue pair was not set up in time: check the peer and the control network "
@@ -142,7 +143,7 @@ void QueuePairSet::check(Pair& pair, const Conditions& conditions) {
   }
   if (pair.busy()) return check_stall(pair, conditions);
   const bool needed = options_.stop_together || (has_path(wanted_, pair.path) && pair.fabric_class == class_);
-  if (!needed && pair.unused_ns > kUnusedTimeoutNs) return stop(pair);
+  if (!needed && pair.unused_ns > kUnusedTimeoutNs && conditions.may_stop()) return stop(pair);
   if (conditions.awaits_peer && pair.unchanged_ns > kProbeIntervalNs)
     actions_.push_back({Action::Kind::Probe, pair.path, pair.id});
 }
@@ -156,11 +157,13 @@ void QueuePairSet::check_stall(Pair& pair, const Conditions& conditions) {
   if (pair.unchanged_ns <= timeout_ns) return;
   if (pair.state == State::Ready) {
     // Without another way, the NIC's own retries are the best hope.
-    if (is_last && !options_.has_fallback) {
+    if ((is_last && !options_.has_fallback) || !conditions.may_stop()) {
       stalled_ |= only_path(pair.path);
       return;
     }
     stall_timeout_ns_ = std::min(2 * stall_timeout_ns_, kMaxStallTimeoutNs);  // all paths may be merely slow
+  } else if (!conditions.may_stop()) {
+    return;
   }
   fail(pair, Status::remote("nothing comes through: check that the two ports reach each other (ib_write_bw)"));
 }

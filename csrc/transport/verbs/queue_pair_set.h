@@ -11,6 +11,7 @@
 
 #include <cstdint>
 #include <deque>
+#include <functional>
 #include <list>
 #include <optional>
 #include <vector>
@@ -71,6 +72,11 @@ class QueuePairSet {
     bool awaits_peer = false;     // for a write of the peer, which may have been lost with its pair
     bool peer_is_silent = false;  // over the channel that sets pairs up
     PathSet suspect = 0;          // have just failed for another connection
+    // Asked before a pair that its NIC has not given up is stopped, since that takes the peer. If it is set, a silent
+    // peer is waited for.
+    std::function<bool()> peer_answers = nullptr;
+
+    bool may_stop() const { return peer_answers == nullptr || peer_answers(); }
   };
 
   QueuePairSet(const Options& options, uint64_t now);

@@ -223,7 +223,7 @@ void Kernel::handshake(const std::shared_ptr<Tcp>& end) {
     return schedule(end, std::ldexp(kFirstSynSeconds, std::min(end->losses++, kMostLosses)));
   }
   end->losses = 0;
-  if (dead_.contains(to.host())) {
+  if (refuses || dead_.contains(to.host())) {
     end->state = Tcp::State::Ended;
     end->error = ECONNREFUSED;
     return;

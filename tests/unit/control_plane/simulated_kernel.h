@@ -85,7 +85,8 @@ class Kernel {
   size_t open_sockets() const { return sockets_.size(); }
 
   Hardware* hardware = nullptr;
-  std::set<Ip> mute;  // packets from these are lost
+  std::set<Ip> mute;     // packets from these are lost
+  bool refuses = false;  // all new connections, as a firewall may
   double latency = 1e-4;
   size_t flight_bytes = 1 << 16;  // that a connection moves in that time
   uint64_t digest = 0;            // of every read and its time

@@ -101,6 +101,8 @@ PluginJob::~PluginJob() {
   world_.pause(1e-3);
 }
 
+const nccl_net::Process& PluginJob::process_of(int host) { return processes()[host]; }
+
 void PluginJob::connect(const Shape& shape) {
   const auto controls = meet(world_, shape);
   Connection& connection = connections.emplace_back(Connection{shape, (connections.size() + 1) << 32});

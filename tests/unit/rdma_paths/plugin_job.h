@@ -45,6 +45,7 @@ class PluginJob final : public Job {
   explicit PluginJob(World& world);
   ~PluginJob() override;
 
+  static const nccl_net::Process& process_of(int host);
   void connect(const Shape& shape);
   // On every connection, what a link carries in `seconds`. `mixed`: many messages are shorter than `bytes`.
   void queue(double seconds, uint32_t bytes, bool mixed = false);

@@ -5,6 +5,7 @@
 #include <numeric>
 
 #include "net_plugin/pinned_buffer.h"
+#include "net_plugin/rdma/memory.h"
 #include "unit/rdma_paths/plugin_job.h"
 
 namespace theseus::simulated {
@@ -259,6 +260,17 @@ TEST(StandIn, DeliversWhatASenderHasLeftBehindWhileOtherMemoryIsDeregistered) {
   char other = 0;
   receiver.end->deregister_memory(receiver.end->register_memory({&other, 1}).value());
   host.world.finish(host.job);
+}
+
+// Towards a host with more NICs, the second port of a fused device has a further path.
+TEST(StandIn, IsNoPortOfTheOwnFusedDevice) {
+  World world(0);
+  world.set({});
+  std::vector<const verbs::Port*> by_path;
+  for (const int rail : {0, 1, 1, 2}) by_path.push_back(verbs::port_named(world.fabric.nic(0, rail).listed.name));
+  const auto ports = nccl_net::EndPorts::of(by_path, 2);
+  EXPECT_EQ(ports.near, first_paths(3));
+  EXPECT_EQ(ports.stand_in, only_path(3));
 }
 
 // Its process is stopped, so not even its service takes completions and posts receives.

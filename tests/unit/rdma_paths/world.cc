@@ -263,6 +263,7 @@ void World::mend() {
   ++mends_;
   fabric.mend();
   kernel.mute.clear();
+  kernel.refuses = false;
   paused_until_ = {};
 }
 
