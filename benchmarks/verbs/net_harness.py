@@ -327,7 +327,7 @@ class TwoProcesses:
         wanted = self.received + messages * STEP_BYTES
         until(lambda: self.received >= wanted or not self.running() or None, 120)
         if not self.running():
-            raise ChildProcessError("an end of the stream has failed")
+            raise ChildProcessError(f"an end of the stream has failed: {self.sender.poll()=}, {self.receiver.poll()=}")
 
     def __enter__(self) -> TwoProcesses:
         return self

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import product
 
 from abi.net_cases import PIECE, connection
 from process.resets import tcp_sockets
@@ -108,6 +109,21 @@ def stopped_ranks(_plugin: Plugin) -> None:
             meanwhile()
             rank.send_signal(signal.SIGCONT)
         stream.wait_for(100)
+
+
+def killed_ranks(_plugin: Plugin) -> None:
+    """Away from loopback a refusal may be a firewall's, and after resets no clean end confirms it."""
+    commands = "link add nic0 up type veth peer nic1\nlink set nic1 up\naddress add 192.0.2.1/24 dev nic0\n"
+    subprocess.run(["ip", "-batch", "-"], input=commands, text=True, check=True)
+    for order, resets in product((1, -1), (False, True)):
+        with TwoProcesses(LIBRARY, [{"NCCL_SOCKET_IFNAME": "=nic0"}] * 2) as stream:
+            killed, other = (stream.sender, stream.receiver)[::order]
+            stream.wait_for(40)
+            if resets:
+                killed.send_signal(signal.SIGSTOP)
+                assert subprocess.check_output(["ss", "-HKt", "dst", "192.0.2.1"])
+            killed.kill()
+            assert other.wait(50) == net.REMOTE_ERROR
 
 
 def forks(plugin: Plugin) -> None:

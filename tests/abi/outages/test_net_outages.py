@@ -14,6 +14,8 @@ from abi.test_net_choice import site  # noqa: F401
 from abi.test_net_plugin import TCP, emulated_verbs, library  # noqa: F401
 from cluster.marking import lacking
 
+FULL_SHM = ["sh", "-c", 'mount -t tmpfs -o size=4k none /dev/shm && echo >/dev/shm/filler && exec "$@"', "sh"]
+
 
 @pytest.mark.parametrize(
     ("network", "case", "seconds"),
@@ -22,6 +24,8 @@ from cluster.marking import lacking
         *((network, "control_out", 1) for network in ("verbs", "site")),
         pytest.param("tcp", "all_nics_out", 15, marks=pytest.mark.slow),
         pytest.param("tcp", "closed_before_a_late_receiver", 4, marks=pytest.mark.slow),
+        pytest.param("tcp", "killed_ranks", 0, marks=pytest.mark.slow),
+        pytest.param("site", "killed_ranks", 0, marks=pytest.mark.exhaustive),
         pytest.param("tcp", "all_nics_out", 60, marks=pytest.mark.exhaustive),
         pytest.param("site", "control_out", 70, marks=pytest.mark.exhaustive),
         pytest.param("site", "devices_of_site_out", 70, marks=pytest.mark.exhaustive),
@@ -30,13 +34,13 @@ from cluster.marking import lacking
     ],
 )
 @pytest.mark.timeout(300)
-def test_what_nccl_survives(library: str, site: dict, network: str, case: str, seconds: int) -> None:
+def test_the_plugin_fares_as_nccl_would(library: str, site: dict, network: str, case: str, seconds: int) -> None:
     if lacking("nft") or not all(map(shutil.which, ("nft", "ip", "ss"))):
         pytest.skip("no network namespace with a firewall: install nftables and iproute2, and run as root")
     settings = emulated_verbs() if network == "verbs" else site if network == "site" else TCP
     environment = {name: value for name, value in os.environ.items() if not name.endswith("_TIMEOUT")} | settings
     environment["PYTHONPATH"] = f"{binding.REPOSITORY}:{binding.REPOSITORY / 'tests'}"
-    command = ["unshare", "-Urn" if os.getuid() else "-n", sys.executable, "-m", "abi.outages.cases"]
+    command = ["unshare", "-Urnm" if os.getuid() else "-nm", *FULL_SHM, sys.executable, "-m", "abi.outages.cases"]
     done = subprocess.run(
         [*command, library, case, str(seconds)],
         env=environment,
