@@ -29,7 +29,10 @@ void Detours::delivered(size_t path, uint64_t bytes) {
   Path& own = paths_[path];
   own.settled += bytes;
   own.window.bytes += bytes;
-  own.window.deliveries += bytes > 0 ? 1 : 0;
+  if (bytes > 0) {
+    ++own.window.deliveries;
+    own.window.sure_at_delivery_ns = own.window.sure_ns;
+  }
   own.shared.nic->delivered.fetch_add(bytes, std::memory_order_relaxed);
   if (active_ && !has_path(own_, path)) paths_[0].shared.nic->detoured.fetch_add(bytes, std::memory_order_relaxed);
 }

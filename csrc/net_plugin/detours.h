@@ -105,9 +105,10 @@ class Detours {
  private:
   struct Window {
     uint64_t nic_bytes = 0;
-    uint64_t bytes = 0;    // of this connection
-    uint64_t sure_ns = 0;  // for which the path has certainly had something in flight
-    uint64_t busy_ns = 0;  // for which it may have
+    uint64_t bytes = 0;                // of this connection
+    uint64_t sure_ns = 0;              // for which the path has certainly had something in flight
+    uint64_t busy_ns = 0;              // for which it may have
+    uint64_t sure_at_delivery_ns = 0;  // the latest
     uint32_t deliveries = 0;
     double byte_ns = 0;  // the sum of the times that its bytes were in flight
   };
@@ -162,9 +163,11 @@ class Detours {
   // detours_judging.cc
   void judge(uint64_t now);
   void adopt_verdict(size_t index, uint64_t now);
+  bool has_enough_deliveries(size_t index, uint64_t now) const;
   void close_windows(uint64_t now);
   void close_window(size_t index, uint64_t now);
   double reference_for(size_t index, uint64_t now, bool only_loaded) const;
+  double reference_for(size_t index, const Window& window, uint64_t now) const;
   void publish(size_t index, bool was_slow, uint64_t now);
   bool keeps_up(size_t index) const;
   void retry_unused_spares(uint64_t now);

@@ -84,11 +84,9 @@ void Detours::set_troubled(PathSet paths, uint64_t now) {
 
 void Detours::judge(uint64_t now) {
   review_at_ns_ = now + timing_.window_ns / 4;
-  const auto has_news = [](const Path& path) {
-    return path.window.deliveries >= kWindowDeliveries || path.verdicts_seen != path.shared.path->verdicts;
-  };
+  const bool has_news = has_enough_deliveries(0, now) || paths_[0].verdicts_seen != paths_[0].shared.path->verdicts;
   for_paths(own_, [&](size_t path) { forced_ |= paths_[path].shared.nic->forces_detours.load(); });
-  if (paths_.size() == 1 || (wanted_ == only_path(0) && !forced_ && !has_news(paths_[0]))) return;
+  if (paths_.size() == 1 || (wanted_ == only_path(0) && !forced_ && !has_news)) return;
   const PathSet was_slow = slow_own();
   for_paths(wanted_, [&](size_t path) { adopt_verdict(path, now); });
   close_windows(now);
@@ -123,23 +121,36 @@ void Detours::adopt_verdict(size_t index, uint64_t now) {
   if (is_slow != path.judge.slow()) path.judge.assume(is_slow ? speed : 1);
 }
 
+// Fewer will do if they have taken as long as all should have, and at least twice their due. Otherwise a verdict would
+// come the later, the more it is needed.
+bool Detours::has_enough_deliveries(size_t index, uint64_t now) const {
+  const Window& window = paths_[index].window;
+  if (window.deliveries >= kWindowDeliveries) return true;
+  if (window.sure_at_delivery_ns < kWindowDeliveries * timing_.window_ns) return false;
+  const double reference = reference_for(index, window, now);
+  const double expected = paths_[index].judge.speed() * (reference > 0 ? reference : probe_.usual_rate);
+  return kWindowDeliveries * per_second(window.nic_bytes, window.sure_at_delivery_ns) <
+         std::min(window.deliveries, kWindowDeliveries / 2) * expected;
+}
+
 // A path with a small share is seldom busy, so the busiest one ends the windows of all.
 void Detours::close_windows(uint64_t now) {
-  const auto has_bytes = [this](const Path& path) {
+  const auto has_bytes = [&](size_t index) {
+    const Path& path = paths_[index];
     return static_cast<double>(path.window.bytes) >= path.judge.speed() * static_cast<double>(timing_.window_bytes) &&
-           path.window.deliveries >= kWindowDeliveries;
+           has_enough_deliveries(index, now);
   };
   // Where copies are what is slow, no path is busy for long.
   const bool span_is_over = active_ && episode_.busy_ns >= kSpanWindows * timing_.window_ns;
-  const auto is_full = [&](const Path& path) {
-    return has_bytes(path) && (span_is_over || path.window.busy_ns >= timing_.window_ns);
-  };
-  if (std::ranges::none_of(paths_, is_full)) return;
+  bool any_is_full = false;
+  for (size_t index = 0; index < paths_.size(); ++index)
+    any_is_full |= (span_is_over || paths_[index].window.busy_ns >= timing_.window_ns) && has_bytes(index);
+  if (!any_is_full) return;
   const uint64_t detoured = paths_[0].shared.nic->detoured;
   const bool is_direct = std::exchange(detoured_at_close_, detoured) == detoured && !active_;
   direct_windows_ = is_direct ? direct_windows_ + 1 : 0;
   for (size_t index = paths_.size(); index-- > 0;) {
-    if (has_bytes(paths_[index])) close_window(index, now);
+    if (has_bytes(index)) close_window(index, now);
   }
   for_paths(own_, [&](size_t path) { paths_[path].shared.nic->busy_at_ns = now; });
   slow_own() == 0 ? consider_probe(now) : judge_detour();
@@ -167,10 +178,7 @@ void Detours::close_window(size_t index, uint64_t now) {
       per_second(is_long ? window.nic_bytes : std::min(window.nic_bytes, window.bytes), window.busy_ns),
       has_queued(window) && is_long ? per_second(window.nic_bytes, window.sure_ns) : RateBounds::kUnbounded};
   const bool was_slow = path.judge.slow();
-  // The windows of a very slow path outlast what the others have had to send.
-  const uint64_t compared_at = now - std::min(now, kSpanWindows * window.busy_ns);
-  const double reference = std::max(reference_for(index, compared_at, /*only_loaded=*/true),
-                                    reference_for(index, compared_at, /*only_loaded=*/false));
+  const double reference = reference_for(index, window, now);
   if (!was_slow || path.reference == 0) path.reference = reference;
   if (was_slow && reference > 0) path.reference += kReferenceGain * (reference - path.reference);
   path.delay_ns = window.byte_ns / static_cast<double>(window.bytes);
@@ -222,6 +230,13 @@ double Detours::reference_for(size_t index, uint64_t now, bool only_loaded) cons
   }
   if (count > 1) std::ranges::sort(rates, std::greater());
   return count == 0 ? 0 : rates[(count - 1) / 2];
+}
+
+// The windows of a very slow path outlast what the others have had to send.
+double Detours::reference_for(size_t index, const Window& window, uint64_t now) const {
+  const uint64_t compared_at = now - std::min(now, kSpanWindows * window.busy_ns);
+  return std::max(reference_for(index, compared_at, /*only_loaded=*/true),
+                  reference_for(index, compared_at, /*only_loaded=*/false));
 }
 
 void Detours::consider_probe(uint64_t now) {

@@ -48,12 +48,11 @@ class Host {
   };
   // A burst of long messages takes 5 ms at 400 Gbit/s.
   Outcome run(int steps, uint32_t message_bytes = kMessageBytes, uint64_t window = 4) {
-    constexpr uint64_t kBurst = 240;
     const double rate = shape_.gigabits / 8, message_ns = kMessageBytes / rate;
     outcome_ = {};
     for (int step = 0; step < steps; ++step, now += 45'000'000) {
       const uint64_t began = now;
-      total_ += kBurst;
+      total_ += burst;
       while (std::ranges::any_of(senders_, [&](const Sender& each) { return each.done < total_; })) {
         now += static_cast<uint64_t>(message_ns * (chance_() % 1000 < pauses_per_mille ? 400 : 0.2));
         for (Sender& sender : senders_) {
@@ -65,11 +64,13 @@ class Host {
       }
       outcome_.time += static_cast<double>(now - began);
     }
-    const double bytes = 2.0 * steps * kBurst * message_bytes, all = bytes * static_cast<double>(shape_.busy);
+    const double bytes = 2.0 * steps * static_cast<double>(burst) * message_bytes,
+                 all = bytes * static_cast<double>(shape_.busy);
     return {outcome_.time * rate / bytes, outcome_.detoured / all, outcome_.padding / all};
   }
 
   std::array<double, kMaxPaths> health = {};
+  uint64_t burst = 240;  // messages of a connection in a step
   uint64_t round_trip_ns = 8'000;
   PathSet light = 0;              // NICs whose connections send only short messages
   double copy_cost = 0;           // how often a detoured byte also passes its own NIC
@@ -191,6 +192,40 @@ TEST(Detours, ASlowNicKeepsItsShareAndGetsTheRestBack) {
         host.run(5);
         EXPECT_EQ(host.run(2).detoured, 0);
       }
+    }
+  }
+}
+
+TEST(Detours, AVerySlowNicIsLeftAfterAFewWrites) {
+  for (const auto& [gigabits, health] : {std::pair(0.02, 0.1), {400.0, 0.001}}) {
+    for (uint64_t earlier = 240; earlier < 248; ++earlier) {  // the fault comes at any point of a window
+      SCOPED_TRACE(::testing::Message() << gigabits << " Gbit/s, after " << earlier);
+      Host host({.gigabits = gigabits});
+      host.burst = earlier;
+      host.run(1);
+      host.health[1] = health;
+      host.burst = 5;
+      host.run(1);
+      host.burst = 16;
+      EXPECT_GT(host.run(1).detoured, 0.85 / 4);
+      host.burst = 240;
+      if (health == 0.1) {
+        EXPECT_LT(host.run(1).time, 1.1 * 4 / 3.1);
+      }
+    }
+  }
+}
+
+TEST(Detours, SingleLateWritesBeginNone) {
+  for (const double gigabits : {400.0, 0.02}) {
+    Host host({.gigabits = gigabits});
+    for (int round = 0; round < 10; ++round) {
+      host.health[1] = 1;
+      host.burst = 240;
+      EXPECT_EQ(host.run(1).detoured, 0) << gigabits;
+      host.health[1] = 0.001;
+      host.burst = 1;
+      host.run(1);
     }
   }
 }
