@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import subprocess
 import sys
 from collections.abc import Sequence
 
@@ -18,7 +19,7 @@ from theseus_py.testbed import JobFailed, missing
 from theseus_py.testbed.job import Job
 
 HOSTS = 2
-GPU_MEMORY = 4 << 30
+GPU_MEMORY = 16 << 30  # the programs of one job leave their communicators behind, at up to 1.2 GiB a program
 THESEUS_RUN = [*THESEUS, "run", "--"]
 
 
@@ -50,8 +51,16 @@ class Training(Cluster):
         """`verbs`: the NICs have emulated RDMA, with GPUDirect."""
         super().__init__(real_nccl.release(), hosts, gpus, rate, verbs)
         self.folder, self._verbs = self._root, verbs
+        self._site: dict[str, str] = {}
         # Only the programs: the checkout itself would also give the ranks Theseus's Python package.
         (self.folder / "benchmarks").symlink_to(ROOT / "benchmarks")
+
+    def install_site_plugin(self) -> None:
+        """Gives the hosts a net plugin of their own, as a cloud does."""
+        source, library = ROOT / "tests" / "site_plugin" / "sockets.c", self.folder / "libnccl-net-site.so"
+        subprocess.run(["cc", "-shared", "-fPIC", "-DVERSION=12", source, "-o", library], check=True)
+        nics = ",".join(self.bed.shape.interfaces())
+        self._site = {"NCCL_NET_PLUGIN": str(library), "NCCL_NET": "Sockets", "SITE_NICS": nics}
 
     def on_gpus(self, script: Sequence[str], launcher: Sequence[str] = THESEUS_RUN, flops: float = 0) -> None:
         """Starts torchrun on each host, behind `launcher`. `flops`: the speed of a GPU's matrix products."""
@@ -82,6 +91,7 @@ class Training(Cluster):
         return {
             **_inherited(),
             **cuda_torch.with_operators(machine, flops),
+            **self._site,
             "FAKE_GPUS": str(len(nics)),
             "FAKE_MEMORY": str(GPU_MEMORY),
             "FAKE_LAUNCH_LOG": "1",

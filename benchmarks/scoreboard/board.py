@@ -15,7 +15,7 @@ RECOVERY = 4  # healthy steps between two faults of one job
 LONGEST_RECOVERY = 10  # the same, while the load has not gone back to the NIC
 # What stands before torchrun.
 STACKS = {"nccl": [], "theseus": THESEUS_RUN, "plugin": OVER_PLUGIN}
-NETWORKS = ("tcp", "verbs")
+NETWORKS = ("tcp", "verbs", "wrapped")
 LAYOUTS = {"2x2": (2, 2), "2x4": (2, 4), "4x2": (4, 2)}  # hosts, and the GPUs of each
 
 
@@ -29,7 +29,10 @@ class Setup:
     def hosts_for(self, program: Program, rate: float | None) -> Training:
         """They get more GPUs if the program needs them."""
         hosts, gpus = LAYOUTS[self.layout]
-        return Training(max(gpus, 2 * program.gpus // hosts), rate, hosts, verbs=self.network == "verbs")
+        job = Training(max(gpus, 2 * program.gpus // hosts), rate, hosts, verbs=self.network == "verbs")
+        if self.network == "wrapped":
+            job.install_site_plugin()
+        return job
 
 
 @dataclass(frozen=True)

@@ -164,6 +164,18 @@ def steps_until_back(shares: Sequence[float], healthy_share: float) -> int | Non
     return away if len(shares) - away >= BACK_STEPS else None
 
 
+def healed_share(fault: Fault, nics: int, healthy_share: float) -> float:
+    """Returns the most of its host's bytes that the NIC of a healed job carries."""
+    due = fault.nic / (nics - 1 + fault.nic)
+    return min((due + healthy_share) / 2, HEALTH_ERROR * due + DEAD_HEALTH, RELIEVED * healthy_share)
+
+
+def steps_until_relieved(shares: Sequence[float], limit: float) -> int | None:
+    """Returns the steps before those, to the end, in which the NIC's share is within `limit`; None if too few are."""
+    loaded = max((step for step, share in enumerate(shares, 1) if share > limit), default=0)
+    return loaded if len(shares) - loaded >= HEALED_STEPS else None
+
+
 def untruths(fault: Fault, ours: Phase, healed: bool | None) -> list[str]:
     """Returns where the report differs from what happened. `healed` is None where step times cannot tell."""
     if (claims := ours.claims) is None:

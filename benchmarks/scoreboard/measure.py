@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from benchmarks.rigs.steps import Step
+from benchmarks.rigs.steps import Program, Step
 from benchmarks.rigs.training import Training, script_of
 from benchmarks.scoreboard.board import COLUMNS, LONGEST_RECOVERY, NIC_RATE, RECOVERY, STACKS, WARM_UP, Row, Setup
 from benchmarks.scoreboard.judge import Blame, Claims, Fault, Phase, steps_until_back
@@ -30,7 +30,7 @@ class JobError(RuntimeError):
     """A job did not get through its healthy steps."""
 
 
-class _Load:
+class Load:
     """Measures shares of the time: in which all cores are busy, of the busiest thread, and that a hypervisor steals."""
 
     def __init__(self) -> None:
@@ -79,42 +79,56 @@ def used_nic(wire: Sequence[float]) -> int:
     return max(nic for nic, seconds in enumerate(wire) if seconds >= max(wire) / 2)
 
 
+def advance(job: Training, program: Program, steps: int, patience: float, load: Load) -> str:
+    """Waits for so many more steps, and `patience` seconds for each. Returns why they did not come, or nothing."""
+    done = len(job.steps(program))
+    for number in range(done, done + steps):
+        deadline = time.monotonic() + patience
+        while len(job.steps(program)) <= number:
+            if not job.is_whole():
+                return "crashes"
+            if time.monotonic() > deadline:
+                return "hangs"
+            job.job.pump(_TICK)
+            load.sample()
+    return ""
+
+
+def set_nic(job: Training, nic: int, fault: Fault) -> None:
+    """Gives a NIC of HOST the speed and the link that the fault leaves it."""
+    job.bed.set_link(HOST, nic, up=not fault.link_down)
+    job.bed.cap(HOST, nic, 1 if fault.link_down else fault.nic)
+
+
+def shares_since(job: Training, old: Sequence[Traffic]) -> list[float]:
+    """Returns for each NIC of HOST its part of that host's bytes, in both directions."""
+    both = zip(old, job.bed.bytes()[HOST], strict=True)
+    carried = [now.sent + now.received - then.sent - then.received for then, now in both]
+    return [each / (sum(carried) or 1) for each in carried]
+
+
 class _Trial:
     def __init__(self, job: Training, row: Row, patience: float, healthy: Phase | None) -> None:
         self._job, self._program, self._patience = job, row.program, patience
-        self._nic, self._load = used_nic(healthy.wire) if healthy else None, _Load()
+        self._nic, self._load = used_nic(healthy.wire) if healthy else None, Load()
         self.earlier: list[str] = []
         self._healthy_share = healthy.nic_share if healthy else 0.0
 
     def advance(self, steps: int, patience: float) -> str:
-        """Waits for so many more steps, and `patience` seconds for each. Returns why they did not come, or nothing."""
-        done = len(self._job.steps(self._program))
-        for number in range(done, done + steps):
-            deadline = time.monotonic() + patience
-            while len(self._job.steps(self._program)) <= number:
-                if not self._job.is_whole():
-                    return "crashes"
-                if time.monotonic() > deadline:
-                    return "hangs"
-                self._job.job.pump(_TICK)
-                self._load.sample()
-        return ""
+        return advance(self._job, self._program, steps, patience, self._load)
 
     def _inflict(self, fault: Fault) -> None:
         if self._nic is not None:
-            self._job.bed.set_link(HOST, self._nic, up=not fault.link_down)
-            self._job.bed.cap(HOST, self._nic, 1 if fault.link_down else fault.nic)
+            set_nic(self._job, self._nic, fault)
         self._job.slow_gpu(HOST, 0, fault.gpu)
 
     def _share_since(self, old: Sequence[Traffic]) -> float:
-        both = zip(old, self._job.bed.bytes()[HOST], strict=True)
-        carried = [now.sent + now.received - then.sent - then.received for then, now in both]
-        return carried[self._nic or 0] / (sum(carried) or 1)
+        return shares_since(self._job, old)[self._nic or 0]
 
     def phase(self, column: str, count: int) -> Phase:
         job, fault = self._job, COLUMNS[column].fault
         self._inflict(fault)
-        began, before, self._load = time.time(), len(job.steps(self._program)), _Load()
+        began, before, self._load = time.time(), len(job.steps(self._program)), Load()
         old, waits = job.bed.bytes()[HOST], self._waits()
         failure = self.advance(count, self._patience)
         sent = (now.sent - then.sent for then, now in zip(old, job.bed.bytes()[HOST], strict=True))

@@ -1,0 +1,179 @@
+"""Whether each of the scoreboard's programs leaves a faulty NIC, returns to it, and keeps the bits of NCCL alone.
+
+GPUs and NICs are emulated. Needs what `make real-nccl` installs. benchmarks/scoreboard/README.md has the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import sys
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
+from statistics import median
+
+from benchmarks.harness import Result, describe, finish, in_words, parser, table
+from benchmarks.rigs.machine import ROOT
+from benchmarks.rigs.steps import differences
+from benchmarks.rigs.training import lacking
+from benchmarks.scoreboard.board import COLUMNS, LAYOUTS, NETWORKS, ROWS, Setup
+from benchmarks.scoreboard.episodes import FAULTS, RATE, Course, on_nccl, under_faults
+from benchmarks.scoreboard.jobs import Store
+from benchmarks.scoreboard.judge import (
+    HEALED_STEPS,
+    MOST_SATURATED,
+    healed_share,
+    steps_until_back,
+    steps_until_relieved,
+)
+from benchmarks.scoreboard.measure import JobError
+from theseus_py.testbed import TestbedError
+
+OURS, NCCL = "theseus.course", "nccl.course"  # in the store
+SPARE_STEPS = 10  # of NCCL alone, so that a longer run can keep them
+HEADERS = ["", "healed after", "back after", "NCCL's bits", "share on NCCL", "allowed", "share"]
+HEADERS += ["healthy, s", "longest, s", "step, s", "limit"]
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """Of one program under one fault. `words` stand below HEADERS."""
+
+    healed: bool
+    back: bool
+    same_bits: bool
+    words: list[str]
+
+
+def verdict_of(column: str, ours: Course | None, nccl: Course | None) -> Verdict | None:
+    """Returns None if a measurement is missing."""
+    if not ours or not nccl or column not in ours.episodes or len(nccl.steps) < len(ours.steps):
+        return None
+    episode, healthy = ours.episodes[column], nccl.shares[ours.nic]
+    limit = healed_share(COLUMNS[column].fault, len(nccl.shares), healthy)
+    healed, back = steps_until_relieved(episode.under.shares, limit), steps_until_back(episode.after.shares, healthy)
+    same_bits = not differences(ours.steps, nccl.steps, tolerance=0)
+    shares, times = episode.under.shares, episode.under.times
+    words = [
+        *((episode.failure or "NEVER") if steps is None else f"{steps} steps" for steps in (healed, back)),
+        "same" if same_bits else "OTHER",
+        f"{healthy:.1%}",
+        f"{limit:.1%}",
+        f"{median(shares[-HEALED_STEPS:]):.1%}" if shares else "-",
+        f"{ours.seconds:.2f}",
+        f"{max(times):.2f}" if times else "-",
+        f"{median(times[-HEALED_STEPS:]):.2f}" if times else "-",
+        "CPU" if ours.saturated > MOST_SATURATED else "",
+    ]
+    return Verdict(healed is not None, back is not None, same_bits, words)
+
+
+def _tell(name: str, course: Course) -> None:
+    print(f"{name}: NIC {course.nic} has {course.shares[course.nic]:.0%} in {course.seconds:.1f} s", file=sys.stderr)
+    for column, episode in course.episodes.items():
+        under, after = (
+            " ".join(f"{share:.0%}/{seconds:.1f}" for share, seconds in zip(each.shares, each.times, strict=True))
+            for each in (episode.under, episode.after)
+        )
+        print(f"  {column}: {under}; then {after} {episode.failure}", file=sys.stderr)
+
+
+def measure_ours(store: Store, given: argparse.Namespace, log: Path) -> None:
+    """Measures the rows of which the store lacks a chosen fault."""
+    known = {row: store.load(row, OURS, Course) for row in given.rows}
+    missing = [row for row, course in known.items() if not course or set(given.columns) - set(course.episodes)]
+    rows = {row: store.load(row, NCCL, Course) for row in missing}
+    for row, course in under_faults(rows, given.columns, store.setup, given.patience, log):
+        store.save(row, OURS, course)
+        _tell(f"{log.stem}, {row}", course)
+
+
+def measure_nccl(store: Store, given: argparse.Namespace, log: Path) -> None:
+    """Comes second, when it is known how many steps are needed."""
+    needed = {}
+    for row in given.rows:
+        ours, nccl = (store.load(row, what, Course) for what in (OURS, NCCL))
+        if ours and len(ours.steps) > len(nccl.steps if nccl else []):
+            needed[row] = len(ours.steps) + SPARE_STEPS
+    for row, course in on_nccl(needed, store.setup, log):
+        store.save(row, NCCL, course)
+
+
+def show(stores: list[Store], given: argparse.Namespace, machine: dict[str, object]) -> int:
+    """Prints the chosen cells, and returns the exit status."""
+    cells = {
+        f"{store.setup.layout} {store.setup.network}, {row}, {column}": verdict_of(
+            column, store.load(row, OURS, Course), store.load(row, NCCL, Course)
+        )
+        for store, row, column in product(stores, given.rows, given.columns)
+    }
+    blank = ["not measured", *[""] * (len(HEADERS) - 2)]
+    lines = [[name, *(cell.words if cell else blank)] for name, cell in cells.items()]
+    print(table(HEADERS, lines))
+    judged = [cell for cell in cells.values() if cell]
+    counts = {
+        "not measured": len(cells) - len(judged),
+        "not healed": sum(not cell.healed for cell in judged),
+        "not back": sum(not cell.back for cell in judged),
+        "other bits than a healthy job on NCCL": sum(not cell.same_bits for cell in judged),
+    }
+    results = [Result(f"{name}, of {len(cells)}", count, 0, "cells") for name, count in counts.items()]
+    for name, what in (("Theseus", OURS), ("NCCL alone", NCCL)):
+        minutes = sum(store.minutes(given.rows, [what]) for store in stores)
+        results.append(Result(f"time to measure {name}", minutes, None, "minutes"))
+    status = finish(given, machine, results, scoreboard=[HEADERS, *lines])
+    return status if len(judged) == len(cells) else 2
+
+
+def _arguments() -> argparse.Namespace:
+    made = parser(__doc__)
+    made.add_argument("--rows", nargs="+", choices=ROWS, help="all if not given; with --quick, ddp")
+    made.add_argument("--columns", nargs="+", choices=FAULTS, help="all if not given; with --quick, tenth")
+    made.add_argument("--layouts", nargs="+", choices=LAYOUTS, help="2x4 and 4x2 if not given; with --quick, 2x2")
+    made.add_argument("--networks", nargs="+", choices=NETWORKS, help="tcp and verbs if not given; with --quick, tcp")
+    made.add_argument("--folder", type=Path, default=ROOT / "build" / "scoreboard", help="for measurements and logs")
+    made.add_argument(
+        "--keep",
+        choices=["none", "baselines", "all"],
+        default="baselines",
+        help="which measurements to use again: the baselines are NCCL alone; all continues a run",
+    )
+    made.add_argument("--patience", type=float, default=60, help="seconds without a step, after which a job hangs")
+    given = made.parse_args()
+    if not 0 < given.patience <= 3600:
+        made.error("--patience takes more than 0 and up to 3600 seconds")
+    for name, quick, usual in (
+        ("rows", "ddp", tuple(ROWS)),
+        ("columns", "tenth", FAULTS),
+        ("layouts", "2x2", ("2x4", "4x2")),
+        ("networks", "tcp", ("tcp", "verbs")),
+    ):
+        setattr(given, name, list(dict.fromkeys(getattr(given, name) or ([quick] if given.quick else usual))))
+    return given
+
+
+def main() -> int:
+    """Entry point: 0, 1 if --check and a cell fails, 2 if one could not be measured."""
+    given = _arguments()
+    if (why := lacking("verbs" in given.networks)) is not None:
+        print(why, file=sys.stderr)
+        return 2
+    machine = describe()
+    print(f"{in_words(machine)}; emulated GPUs, and emulated NICs of {RATE / 1e6:g} Mbit/s", flush=True)
+    setups = [Setup(*each) for each in product(given.layouts, given.networks)]
+    # All at once, or a run that is continued would mix in the results of an older one.
+    dropped = {"none": [OURS, NCCL], "baselines": [OURS], "all": []}[given.keep]
+    for setup, row, what in product(setups, given.rows, dropped):
+        Store(given.folder, setup).file(row, what).unlink(missing_ok=True)
+    for setup, (stack, measure) in product(setups, (("theseus", measure_ours), ("nccl", measure_nccl))):
+        log = given.folder / f"{stack}.{setup.layout}.{setup.network}.log"
+        try:
+            measure(Store(given.folder, setup), given, log)
+        except (JobError, OSError, TestbedError, subprocess.CalledProcessError) as error:
+            print(f"{error}: see {log}, and continue with --keep all", file=sys.stderr)
+    return show([Store(given.folder, setup) for setup in setups], given, machine)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
