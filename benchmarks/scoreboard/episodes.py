@@ -77,14 +77,13 @@ class Driver:
         self._advance_healthy(steps)
         return Course(self._job.steps(self._program), shares_since(self._job, old), self._last_seconds())
 
-    def through(self, faults: Sequence[str], nccl: Course | None) -> Course:
-        """Without `nccl`, the program's own healthy shares tell when to go on. Raises JobError."""
+    def through(self, faults: Sequence[str], nccl: Course) -> Course:
+        """Ends early if the load does not come back, which would hide the next fault. Raises JobError."""
         course = self.healthy(_HEALTHY_STEPS)
-        shares = (nccl or course).shares
-        course.nic = used_nic(shares)
+        course.nic = used_nic(nccl.shares)
         for column in faults:
             if self.is_sound:
-                course.episodes[column] = self._episode(column, course.nic, shares)
+                course.episodes[column] = self._episode(column, course.nic, nccl.shares)
         return replace(course, steps=self._job.steps(self._program), saturated=self._load.share())
 
     def _episode(self, column: str, nic: int, healthy: Sequence[float]) -> Episode:
@@ -131,9 +130,9 @@ def on_nccl(steps: Mapping[str, int], setup: Setup, log: Path) -> Iterator[tuple
 
 
 def under_faults(
-    rows: Mapping[str, Course | None], faults: Sequence[str], setup: Setup, patience: float, log: Path
+    rows: Mapping[str, Course], faults: Sequence[str], setup: Setup, patience: float, log: Path
 ) -> Iterator[tuple[str, Course]]:
-    """Yields the course of each row under Theseus. `rows` has those on NCCL alone that are known. Raises JobError."""
+    """Yields the course of each row under Theseus. `rows` has those on NCCL alone. Raises JobError."""
     left = dict(rows)
     while left:
         with _job_of(list(left), "theseus", setup, log) as (job, programs):

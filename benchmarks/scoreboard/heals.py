@@ -31,6 +31,7 @@ from benchmarks.scoreboard.measure import JobError
 from theseus_py.testbed import TestbedError
 
 OURS, NCCL = "theseus.course", "nccl.course"  # in the store
+STEPS_OF_FAULT = 11  # as a rule, until the load is back
 SPARE_STEPS = 10  # of NCCL alone, so that a longer run can keep them
 HEADERS = ["", "healed after", "back after", "NCCL's bits", "share on NCCL", "allowed", "share"]
 HEADERS += ["healthy, s", "longest, s", "step, s", "limit"]
@@ -83,19 +84,19 @@ def measure_ours(store: Store, given: argparse.Namespace, log: Path) -> None:
     """Measures the rows of which the store lacks a chosen fault."""
     known = {row: store.load(row, OURS, Course) for row in given.rows}
     missing = [row for row, course in known.items() if not course or set(given.columns) - set(course.episodes)]
-    rows = {row: store.load(row, NCCL, Course) for row in missing}
+    rows = {row: nccl for row in missing if (nccl := store.load(row, NCCL, Course))}
     for row, course in under_faults(rows, given.columns, store.setup, given.patience, log):
         store.save(row, OURS, course)
         _tell(f"{log.stem}, {row}", course)
 
 
 def measure_nccl(store: Store, given: argparse.Namespace, log: Path) -> None:
-    """Comes second, when it is known how many steps are needed."""
+    """Measures the rows that the store lacks, or has with fewer steps than Theseus has made."""
     needed = {}
     for row in given.rows:
         ours, nccl = (store.load(row, what, Course) for what in (OURS, NCCL))
-        if ours and len(ours.steps) > len(nccl.steps if nccl else []):
-            needed[row] = len(ours.steps) + SPARE_STEPS
+        if not nccl or (ours and len(ours.steps) > len(nccl.steps)):
+            needed[row] = SPARE_STEPS + (len(ours.steps) if ours else STEPS_OF_FAULT * len(given.columns))
     for row, course in on_nccl(needed, store.setup, log):
         store.save(row, NCCL, course)
 
@@ -139,6 +140,7 @@ def _arguments() -> argparse.Namespace:
         default="baselines",
         help="which measurements to use again: the baselines are NCCL alone; all continues a run",
     )
+    made.add_argument("--only-baselines", action="store_true", help="measure NCCL alone, which needs no idle machine")
     made.add_argument("--patience", type=float, default=60, help="seconds without a step, after which a job hangs")
     given = made.parse_args()
     if not 0 < given.patience <= 3600:
@@ -164,15 +166,21 @@ def main() -> int:
     setups = [Setup(*each) for each in product(given.layouts, given.networks)]
     # All at once, or a run that is continued would mix in the results of an older one.
     dropped = {"none": [OURS, NCCL], "baselines": [OURS], "all": []}[given.keep]
+    if given.only_baselines and OURS in dropped:
+        dropped.remove(OURS)
     for setup, row, what in product(setups, given.rows, dropped):
         Store(given.folder, setup).file(row, what).unlink(missing_ok=True)
-    for setup, (stack, measure) in product(setups, (("theseus", measure_ours), ("nccl", measure_nccl))):
+    passes = [("nccl", measure_nccl), ("theseus", measure_ours), ("nccl", measure_nccl)]
+    for setup, (stack, measure) in product(setups, passes[:1] if given.only_baselines else passes):
         log = given.folder / f"{stack}.{setup.layout}.{setup.network}.log"
         try:
             measure(Store(given.folder, setup), given, log)
         except (JobError, OSError, TestbedError, subprocess.CalledProcessError) as error:
             print(f"{error}: see {log}, and continue with --keep all", file=sys.stderr)
-    return show([Store(given.folder, setup) for setup in setups], given, machine)
+    stores = [Store(given.folder, setup) for setup in setups]
+    if given.only_baselines:
+        return 0 if all(store.load(row, NCCL, Course) for store, row in product(stores, given.rows)) else 2
+    return show(stores, given, machine)
 
 
 if __name__ == "__main__":

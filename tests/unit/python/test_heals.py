@@ -41,7 +41,7 @@ class ScriptedJob:
 
 
 def course_of(load):
-    return Driver(ScriptedJob(load), Program("ddp"), patience=60).through(FAULTS, None)
+    return Driver(ScriptedJob(load), Program("ddp"), patience=60).through(FAULTS, NCCL)
 
 
 @pytest.mark.parametrize(
