@@ -53,9 +53,10 @@ def test_fsdp_and_2d_layouts_through_a_slow_nic():
 def test_a_healthy_job_is_that_of_nccl_alone():
     programs, seen = [Program(name, steps=8) for name in ("ddp", "tp_fsdp", "moe")], []
     for launcher in ([], THESEUS_RUN):
-        with Training() as job:
+        with Training(rate="50mbit") as job:
             job.on_gpus(script_of(*programs), launcher)
             job.finish()
+            assert ("the net plugin carries" in job.said(len(job.lines))) == bool(launcher), job.said()
             values = [(step.loss, step.norm) for program in programs for step in job.steps(program)]
             seen.append((values, job.launches(), job.peak_memory()))
     assert seen[0] == seen[1] and all(seen[0])

@@ -63,7 +63,7 @@ def run(  # lizard forgives: its parameters are the command's options
         typer.Option("--tune", help="Try other schedules and keep the fastest; on GPUs, with Theseus's own kernels."),
     ] = False,
     no_healing: Annotated[
-        bool, typer.Option("--no-healing", help="Do not heal: GPU traffic stays on NCCL's own transport, watched.")
+        bool, typer.Option("--no-healing", help="Neither seek nor avoid slow NICs; NCCL keeps its own transport.")
     ] = False,
 ) -> None:
     """Run a program with Theseus' libnccl.so.2 loaded before any other NCCL.

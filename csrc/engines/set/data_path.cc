@@ -135,7 +135,7 @@ Status DataPath::start(const std::string& name, std::unique_ptr<TuningStore> tun
   return {};
 }
 
-void DataPath::use_nccl(NcclEngine& /*nccl*/) { context_.adaptation()->fail_open(); }
+void DataPath::use_nccl() { context_.adaptation()->fail_open(); }
 
 bool DataPath::wants_relays() const {
   return streams_ != nullptr || parts_.team.tunes || selector_->all_to_all().is_relay_forced() ||

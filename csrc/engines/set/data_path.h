@@ -37,7 +37,7 @@ class DataPath {
   // `name`: for traces and the agent. `tuning` may be null.
   Status start(const std::string& name, std::unique_ptr<TuningStore> tuning);
   // The real NCCL runs calls, so the adaptation fails open. Needs an adaptation.
-  void use_nccl(NcclEngine& nccl);
+  void use_nccl();
   // As in AllToAllSelector.
   bool use_votes(bool on_nccl) { return selector_->all_to_all().use_votes(on_nccl); }
   // Whether those votes are held now. Relays change the launches and the memory of a job that is only on the real NCCL,

@@ -197,7 +197,7 @@ Status EngineSet::adopt_library(const Team& team, std::unique_ptr<RealComm> comm
   if (comm != nullptr) add_nccl(std::move(comm));
   DataPath& path = *path_for(/*on_gpu=*/true);
   nccl_adapts_ = has_nccl(team.library) && path.adaptation() != nullptr;
-  if (nccl_adapts_) path.use_nccl(*nccl());
+  if (nccl_adapts_) path.use_nccl();
   rules_ = {team.library, forwarded_operations(team, named_), follows_buffers_, team.library_reason};
   const bool sends_on_kernels = !has_nccl(team.library) && !rules_.forwards(Collective::SendRecv, /*on_gpu=*/true);
   votes_ = (nccl_adapts_ || sends_on_kernels) && summary_of(team.topology).hosts > 1 && path.use_votes(nccl_adapts_);

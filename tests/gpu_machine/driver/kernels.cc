@@ -59,7 +59,9 @@ std::vector<uint64_t> packed(const ptx::Symbol& kernel, void** parameters, void*
 void log_launch(const LaunchConfig& config, const std::string& name) {
   static const bool logs = number_from("FAKE_LAUNCH_LOG", 0) != 0;
   if (!logs) return;
-  std::ofstream(machine_file("launches", current()), std::ios::app)
+  // The net plugin's check has processes of its own, which end before the job's first call between hosts.
+  const bool checks = std::string_view(program_invocation_short_name) == "theseus-net-check";
+  std::ofstream(machine_file(checks ? "check-launches" : "launches", current()), std::ios::app)
       << name << ' ' << config.grid.x << 'x' << config.block.x << '\n';
 }
 
