@@ -9,6 +9,7 @@ import argparse
 import contextlib
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from statistics import median
 
 import numpy as np
@@ -39,6 +40,7 @@ class Job:
         self._cluster, self._orders, self._fraction = cluster, 0, 1.0
         self._has_agents = bool(launcher)
         self._name = "under Theseus" if launcher else "NCCL alone"
+        self.history: list[tuple[float, float]] = []  # the slow NIC's fraction, and the seconds of a call
         cluster.start("benchmarks.rigs.loops.as_told", launcher, SIMPLE | FEW_THREADS, own_nics=False)
 
     def call(self, collective: str, *, warm: bool = False) -> float:
@@ -55,6 +57,7 @@ class Job:
             return found if len(found) == self._cluster.ranks else []
 
         seconds = max(float(ended) - float(began) for *_, began, ended in self._cluster.until(reports, limit=600))
+        self.history.append((self._fraction, seconds))
         said = f"{self._name}: {collective} with a NIC at {self._fraction:.0%} takes {seconds:.2f} s"
         for (host, nic), health in self._cluster.slow_nics().items() if self._has_agents else ():
             said += f"; the agents see NIC {nic} of host {host} at {health:.0%}"
@@ -86,6 +89,7 @@ def jobs(hosts: int, ranks_per_host: int, theseus: list[str]) -> Iterator[tuple[
             cluster = cluster_of(hosts, ranks_per_host, NIC_RATE)
             started.append(Job(stack.enter_context(cluster), launcher))
             started[-1].call("AllReduce")  # connects
+            started[-1].history.clear()
         started[1].until_watched()
         yield started[0], started[1]
 
@@ -101,8 +105,8 @@ def least_seconds(collective: Collective, hosts: int, nics: int, fraction: float
 def measure(shape: str, given: argparse.Namespace, rows: list[list[str]]) -> Iterator[Result]:
     """Takes both jobs through each speed of the NIC, and back. Adds their times to `rows`."""
     with jobs(*SHAPES[shape], OVER_PLUGIN if given.plugin else UNDER_THESEUS) as (alone, ours):
-        for turn, fraction in enumerate((1.0, *given.fractions, 1.0)):
-            is_back = fraction == 1 and turn > 0
+        for fraction in (1.0, *given.fractions, 1.0):
+            is_back = fraction == 1 and bool(alone.history)
             for job in (alone, ours):
                 job.cap(fraction)
             for collective in given.collectives[: 1 if is_back else None]:
@@ -122,6 +126,8 @@ def measure(shape: str, given: argparse.Namespace, rows: list[list[str]]) -> Ite
                     yield Result(name, median(own) / least, HEALED, "x the floor")
                 elif not is_back:
                     yield Result(name, median(own) / median(theirs), HEALTHY, "x NCCL alone")
+        if given.picture:
+            draw(given.picture, shape, alone, ours)
 
 
 def measure_skew(shape: str, given: argparse.Namespace, rows: list[list[str]]) -> Iterator[Result]:
@@ -136,6 +142,26 @@ def measure_skew(shape: str, given: argparse.Namespace, rows: list[list[str]]) -
     yield Result(f"{shape}, skewed AllToAllV", own / theirs, 1, "x NCCL alone")
 
 
+def draw(file: Path, shape: str, alone: Job, ours: Job) -> None:
+    """Plots each call under Theseus, against NCCL's own time with the same NIC."""
+    from matplotlib.figure import Figure
+
+    theirs = {left: median(time for its, time in alone.history if its == left) for left, _ in alone.history}
+    figure = Figure(figsize=(8, 4), layout="constrained")
+    axes = figure.subplots()
+    axes.plot([theirs[left] for left, _ in ours.history], drawstyle="steps-mid", label="NCCL alone (median)")
+    axes.plot([seconds for _, seconds in ours.history], "o", label="the same program under theseus run")
+    for call, (left, _) in enumerate(ours.history):
+        if call > 0 and left != ours.history[call - 1][0]:
+            axes.axvline(call - 0.5, color="grey", linestyle=":")
+            axes.annotate(f" one NIC at {left:.0%}", (call - 0.5, 0.03), xycoords=("data", "axes fraction"))
+    axes.set(xlabel="call", ylabel="seconds", ylim=0, title=f"NVIDIA's NCCL on {shape} emulated GPUs and NICs")
+    axes.legend()
+    file.parent.mkdir(parents=True, exist_ok=True)
+    figure.savefig(file)
+    print(f"the picture is {file}")
+
+
 def main() -> int:
     """Entry point: 0, 1 if --check and a target is missed, 2 if the benchmark could not run."""
     made = parser(__doc__)
@@ -145,6 +171,7 @@ def main() -> int:
     made.add_argument("--calls", type=int, default=3, help="timed calls of each cell")
     made.add_argument("--plugin", action="store_true", help="under `theseus run --net-plugin` instead")
     made.add_argument("--skew", action="store_true", help="a skewed all-to-all instead, with no slow NIC")
+    made.add_argument("--picture", type=Path, metavar="FILE", help="plot the calls of the last shape")
     given = made.parse_args()
     given.shapes = given.shapes or (["2x2"] if given.quick else ["2x4", "4x2"])
     given.collectives = given.collectives or COLLECTIVES[: 1 if given.quick else None]
