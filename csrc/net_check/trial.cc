@@ -123,6 +123,7 @@ Status Trial::connect(const std::string& ids) {
   const Result<View> ours = join(ids.substr(ids.size() / 2), nccl::kPluginName, on_plugin_);
   if (!ours.ok()) return ours.status();
   if (const std::string obstacle = plugin_.obstacle(); !obstacle.empty()) return unfit(obstacle);
+  if (nccls->nics.empty()) return Status::system("NCCL has not listed its NICs, which needs /proc");
   // A NIC may be down for a while, so these two are tried again.
   if (ours->nics != nccls->nics) return Status::usage("it finds " + ours->nics + ", where NCCL finds " + nccls->nics);
   if (ours->graphs != nccls->graphs) return Status::usage("NCCL builds other rings or trees over it");
@@ -160,10 +161,10 @@ Status Trial::grow_sums() {
 // The other paths connect in the background.
 Status Trial::await_detours() {
   const uint64_t before = plugin_.detoured_bytes(), began = now_ns();
-  plugin_.force_detours();
+  const bool can_move = plugin_.force_detours();
   while (true) {
     THESEUS_TRY(compare_sums(largest_bytes_).status());
-    const bool has_moved = plugin_.detoured_bytes() - before >= largest_bytes_ / 4;
+    const bool has_moved = !can_move || plugin_.detoured_bytes() - before >= largest_bytes_ / 4;
     const Result<double> waited =
         sums_.largest(*on_nccl_, has_moved ? 0 : 1e-9 * static_cast<double>(now_ns() - began));
     if (!waited.ok() || *waited == 0) return waited.status();

@@ -22,6 +22,7 @@ Detours::Detours(const std::vector<PathRecords>& paths, size_t own_count, uint32
       timing_(timing),
       wanted_(own_) {
   for (const PathRecords& shared : paths) paths_.push_back({shared});
+  if (paths.size() > own_count + standby_count) paths[0].nic->has_spares = true;
   set_shares(0);
 }
 

@@ -32,6 +32,7 @@ struct NicRecord {
   std::atomic<uint64_t> busy_at_ns{0};  // with connections of its own
   // For a check of the detours: its connections use all regular paths alike, whatever they measure. Never cleared.
   std::atomic<bool> forces_detours{false};
+  std::atomic<bool> has_spares{false};  // a connection of its own has other paths
 };
 struct PathRecord {
   std::atomic<double> rate{0};  // bytes per second

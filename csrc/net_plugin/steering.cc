@@ -1,6 +1,8 @@
 #include "net_plugin/steering.h"
 
 #include <filesystem>
+#include <numeric>
+#include <set>
 
 #include "base/env.h"
 #include "bootstrap/rdma.h"
@@ -14,6 +16,22 @@
 
 namespace theseus::nccl_net {
 namespace {
+
+#ifdef __aarch64__
+constexpr bool kMayHaveC2c = true;
+#else
+constexpr bool kMayHaveC2c = false;
+#endif
+
+// Of any kind, since a site's plugin may use those that we cannot.
+std::string rdma_devices() {
+  std::set<std::string> names;
+  std::error_code none;
+  for (const char* folder : {"/sys/class/infiniband", "/dev/infiniband"}) {
+    for (const auto& entry : std::filesystem::directory_iterator(folder, none)) names.insert(entry.path());
+  }
+  return std::accumulate(names.begin(), names.end(), std::string());
+}
 
 // The name and the size of the file that has this address.
 std::string file_at(const void* address) {
@@ -29,6 +47,10 @@ Result<nccl::NetSurvey> survey_own_transport(const Process& process, const std::
   if (!rdma.usable && !nccl::is_word(named, "Socket") && !settings::ib_disable() &&
       (!verbs::ports().usable.empty() || has_rdma())) {
     return Status::usage("the net plugin cannot use RDMA: " + rdma.why_not);
+  }
+  // See start_own_transport. NCCL reads that setting once, and the job's bits depend on it.
+  if (kMayHaveC2c && !rdma.usable && nccl::setting_of_nccl("NCCL_LL128_C2C") != "0") {
+    return Status::usage("the net plugin lacks LL128 over TCP on Arm (NCCL_LL128_C2C is not 0)");
   }
   const Devices devices(process.self, release);
   if (devices.count() < 2) return Status::usage(kOnlyOneNic);
@@ -56,12 +78,14 @@ class SteeredPlugin final : public nccl::NetPlugin {
     const std::string named = nccl::setting_of_nccl("NCCL_NET");
     const SiteLibrary site = find_site_library(kNewestExportedVersion, named);
     if (site.net == nullptr) return survey_own_transport(*process, named, release);
-    return nccl::NetSurvey{name_in(site.net), true, file_at(site.net)};
+    return nccl::NetSurvey{name_in(site.net), true,
+                           file_at(site.net) + rdma_devices() + std::to_string(process->self.rdma.ports.size())};
   }
   void wrap_connections(bool wraps) override { steering.wraps_connections = wraps; }
   std::string obstacle() override { return obstacle_after_init(); }
-  void force_detours() override {
+  bool force_detours() override {
     for (NicRecord* nic : nic_records()) nic->forces_detours = true;
+    return std::ranges::any_of(nic_records(), [](const NicRecord* nic) { return nic->has_spares.load(); });
   }
   uint64_t detoured_bytes() override {
     uint64_t bytes = 0;

@@ -346,7 +346,8 @@ Status start_own_transport() {
   }
   // Where GPUs hang on the processor by C2C, NCCL would use LL128 for host memory too. That needs lines of 128 bytes to
   // appear at once, as a NIC's writes do, and a processor's copy need not.
-  if (!process->uses_rdma()) setenv("NCCL_LL128_C2C", "0", /*replace=*/0);
+  if (!process->uses_rdma() && steering.role == Steering::Role::NamedByUser)
+    setenv("NCCL_LL128_C2C", "0", /*replace=*/0);
   own_devices = &devices;
   std::string names;
   for (int device = 0; device < devices.count(); ++device)

@@ -17,22 +17,22 @@ def sum_ones(rank, comm, ranks):
     assert (data == ranks).all()
 
 
-def sums_in_groups(rank, groups, late=None, splits=False):
+def sums_in_groups(rank, groups, late=None, splits=False, blocking=1, net_name=None):
     """Each group gets a communicator, and all groups so far then sum. Rank 0 is in all of them.
 
     Returns the NCCL_NET_PLUGIN that a child process would inherit.
     """
-    joined = []
+    joined, options = [], {"splitShare": 1, "blocking": blocking, "netName": net_name and net_name.encode()}
     for group in groups:
         unique_id = UniqueId.from_buffer_copy(rank.meet(bytes(rank.nccl.unique_id())))
         os.environ.update(late or {})
         if rank.number in group:
-            comm, config = c_void_p(), with_values(Config.default(), {"splitShare": 1})
+            comm, config = c_void_p(), with_values(Config.default(), options)
             place = group.index(rank.number)
-            rank.check(rank.nccl.ncclCommInitRankConfig(byref(comm), len(group), unique_id, place, config))
+            rank.check(rank.nccl.ncclCommInitRankConfig(byref(comm), len(group), unique_id, place, config), comm)
             joined.append((comm, len(group)))
-            if splits:
-                rank.check(rank.nccl.ncclCommSplit(comm, 0, 0, byref(child := c_void_p()), config))
+            for its_config in (byref(Config.default()), None) if splits else ():
+                rank.check(rank.nccl.ncclCommSplit(comm, 0, 0, byref(child := c_void_p()), its_config))
                 joined.append((child, len(group)))
         for comm, ranks in joined:
             sum_ones(rank, comm, ranks)

@@ -58,9 +58,9 @@ def hosts(newest, tmp_path):
 
 def test_the_plugin_is_checked_once_and_only_between_hosts(release, tmp_path):
     with Hosts(release, tmp_path) as hosts:
-        assert hosts.networks([INSIDE, ACROSS, ACROSS]) == ["Socket", "Theseus", "Theseus"]
+        assert hosts.networks([INSIDE, ACROSS, ACROSS], blocking=0) == ["Socket", "Theseus", "Theseus"]
         assert hosts.counts(CHECKS, CARRIES, STAYS) == [1, 1, 0]
-        assert hosts.networks([INSIDE, ACROSS], splits=True) == ["Socket"] * 2 + ["Theseus"] * 2
+        assert hosts.networks([INSIDE, ACROSS], splits=True) == ["Socket"] * 3 + ["Theseus"] * 3
         assert hosts.counts(CHECKS, CARRIES, STAYS) == [0, 1, 0]
 
 
@@ -144,6 +144,11 @@ def test_a_sites_plugin_without_a_network_leaves_nccls_transport(hosts, tmp_path
     site = {"NCCL_NET_PLUGIN": build_sockets(tmp_path / "site.so", 12)}
     assert hosts.networks([INSIDE, ACROSS], site) == ["Socket"] * 2
     assert "THESEUS_NET_PLUGIN_NEXT=none" in hosts.said()
+
+
+@rare
+def test_a_programs_own_name_of_nccls_network_does_not_keep_the_plugin_out(hosts):
+    assert hosts.networks([INSIDE, ACROSS], net_name="Socket", splits=True) == ["Socket"] * 3 + ["Theseus"] * 3
 
 
 @rare

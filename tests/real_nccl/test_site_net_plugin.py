@@ -5,7 +5,7 @@ import re
 import pytest
 from site_plugin.build import build_sockets
 
-from benchmarks.rigs.cluster import OVER_PLUGIN, Cluster
+from benchmarks.rigs.cluster import UNDER_THESEUS, Cluster
 from real_nccl.jobs import ALONE, PATH, run
 from real_nccl.test_plugin import log_in, settings_of
 from theseus_py.testbed import missing
@@ -50,7 +50,7 @@ def test_a_job_on_the_sites_plugin_outlives_a_slow_and_a_dead_nic(newest, tmp_pa
         settings |= {"NCCL_SOCKET_IFNAME": "=mgmt0", "THESEUS_AGENT": "off", "THESEUS_HEARTBEAT_TIMEOUT": "1.5"}
         cluster.start(
             "site_plugin.ranks.sums_until_stopped",
-            OVER_PLUGIN,
+            UNDER_THESEUS,
             PATH | settings,
             own_nics=False,
             stop=str(tmp_path / "stop"),

@@ -36,8 +36,9 @@ class NetPlugin {
   // --- For the check, after NCCL has loaded the plugin.
   // Why it cannot heal after all; empty if it can.
   virtual std::string obstacle() = 0;
-  // All present connections of this job and host spread their data over all NICs, for good.
-  virtual void force_detours() = 0;
+  // All present connections of this job and host spread their data over all NICs, for good. False if none has a further
+  // path, as when NCCL has fused all ports into one device.
+  virtual bool force_detours() = 0;
   virtual uint64_t detoured_bytes() = 0;
 
  protected:

@@ -4,6 +4,7 @@
 
 #include "base/log.h"
 #include "engines/nccl/network/choice.h"
+#include "engines/nccl/network/process_network.h"
 #include "engines/nccl/offer.h"
 
 namespace theseus {
@@ -63,7 +64,10 @@ Result<std::unique_ptr<RealComm>> join_real_nccl(RankControl& control, const Ncc
   const Status all =
       first_failure(control, joined.status(), joined.ok() ? deadline : deadline.at_most(kPatienceSeconds));
   if (all.ok() || (!joined.ok() && !control.check_alive().ok())) return joined;
-  return all;
+  if (network->name != nccl::kPluginName || all.code() != Code::InvalidUsage || !control.check_alive().ok()) return all;
+  // As when the program has made a communicator of the real NCCL itself, which has fixed NCCL's list of plugins.
+  ProcessNetwork::get().give_up("NCCL has refused a communicator with the net plugin (" + all.message() + ")");
+  return join_real_nccl(control, join, nullptr, deadline, unavailable);
 }
 
 }  // namespace theseus

@@ -1,8 +1,11 @@
 #include "net_plugin/site/library.h"
 
+#include <span>
 #include <sstream>
+#include <vector>
 
 #include "base/env.h"
+#include "drivers/nccl/library.h"
 #include "drivers/nccl/net_plugin.h"
 #include "drivers/nccl/plugin_library.h"
 #include "net_plugin/unserved.h"
@@ -20,6 +23,23 @@ bool has_other_allocator() {
   return global_symbol("malloc_usable_size") != dlsym(libc.get(), "malloc_usable_size");
 }
 
+// The real NCCL's own search path may have folders that ours lacks.
+nccl::OpenLibrary open_from_nccls_path(const std::string& name, int flags) {
+  const nccl::Library* const real = nccl::Library::in_use();
+  if (real == nullptr || name.find('/') != std::string::npos) return nullptr;
+  const nccl::OpenLibrary handle(dlopen(real->path().c_str(), RTLD_LAZY | RTLD_NOLOAD));
+  Dl_serinfo sizes{};
+  if (handle == nullptr || dlinfo(handle.get(), RTLD_DI_SERINFOSIZE, &sizes) != 0) return nullptr;
+  std::vector<Dl_serinfo> room(sizes.dls_size / sizeof sizes + 1, sizes);
+  if (dlinfo(handle.get(), RTLD_DI_SERINFO, room.data()) != 0) return nullptr;
+  for (const std::string& file : {"/" + name, "/libnccl-net-" + name + ".so"}) {
+    for (const Dl_serpath& folder : std::span(static_cast<const Dl_serpath*>(room[0].dls_serpath), sizes.dls_cnt)) {
+      if (void* const library = dlopen((folder.dls_name + file).c_str(), flags)) return nccl::OpenLibrary(library);
+    }
+  }
+  return nullptr;
+}
+
 nccl::OpenLibrary open_site_library(const std::string& name, bool is_default) {
   if (name.empty() || name == "theseus" || nccl::is_word(name, "none")) return nullptr;
   // If this library is preloaded, a plugin's references to its own tables would otherwise lead to ours.
@@ -32,9 +52,11 @@ nccl::OpenLibrary open_site_library(const std::string& name, bool is_default) {
     return nullptr;
   }
   nccl::OpenLibrary library = nccl::open_plugin("libnccl-net", name, RTLD_NOW | binding);
-  if (library == nullptr && !is_default) {
+  if (library == nullptr) {
     const char* const why = dlerror();
-    warn_process_once("the net plugin '" + name + "' does not load: " + (why == nullptr ? "" : why));
+    const std::string failure = "the net plugin '" + name + "' does not load: " + (why == nullptr ? "" : why);
+    library = open_from_nccls_path(name, RTLD_NOW | binding);
+    if (library == nullptr && !is_default) warn_process_once(failure);
   }
   if (library != nullptr && dlsym(library.get(), nccl::kNetPluginMark) != nullptr) return nullptr;
   return library;
@@ -45,6 +67,7 @@ nccl::OpenLibrary open_site_library(const std::string& name, bool is_default) {
 std::string site_plugin_names() {
   if (!settings::net_plugin_next().empty()) return settings::net_plugin_next();
   std::string names = nccl::setting_of_nccl("NCCL_NET_PLUGIN");
+  if (names.empty() && std::getenv("NCCL_NET_PLUGIN") != nullptr) return "none";
   return nccl::names_our_net_plugin(names) ? setting_in_nccl_files("NCCL_NET_PLUGIN") : names;
 }
 

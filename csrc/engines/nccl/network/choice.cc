@@ -75,7 +75,8 @@ Result<RealComm::Network> choose_network(RankControl& control, const Team& team,
                                          const Deadline& deadline) {
   ProcessNetwork& process = ProcessNetwork::get();
   const bool spans_hosts = std::ranges::count(host_numbers(team.peers), 1) > 0;
-  const Result<nccl::NetSurvey> survey = process.begin(spans_hosts || nccl::launcher_may_span_hosts(team.ranks));
+  const Result<nccl::NetSurvey> survey =
+      process.begin(team.id, spans_hosts || nccl::launcher_may_span_hosts(team.ranks));
   const Result<cuda::DeviceInfo> gpu = survey.ok() ? real_gpu_of(place) : survey.status();
   NetworkOffer own{survey.ok() ? survey->network : "", gpu.status().message(), told_networks};
   // NCCL_NET overrules the program.
@@ -87,9 +88,12 @@ Result<RealComm::Network> choose_network(RankControl& control, const Team& team,
   if (common.ok() && common->obstacle.empty() && spans_hosts) {
     outcome = check_net_plugin(control, team, *gpu, *survey, deadline);
   }
-  RealComm::Network network = outcome.ok() && outcome->kind == CheckMessage::Kind::Passed
-                                  ? process.with_plugin()
-                                  : process.without_plugin(outcome.ok() ? outcome->text : "", named);
+  // NCCL may use the network inside a host too, and a wrapper cannot tell the communicators apart.
+  const bool is_final = spans_hosts || (survey.ok() && survey->wraps && team.ranks > 1);
+  RealComm::Network network =
+      outcome.ok() && outcome->kind == CheckMessage::Kind::Passed
+          ? process.with_plugin(team.id)
+          : process.without_plugin(team.id, outcome.ok() && is_final ? outcome->text : "", named);
   THESEUS_TRY(common.status());
   THESEUS_TRY(outcome.status());
   if (spans_hosts && !process.is_named_by_user()) tell_network(team, *outcome, common->told);

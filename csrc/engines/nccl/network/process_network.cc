@@ -25,6 +25,11 @@ Status check_settings_are_current() {
   return {};
 }
 
+bool would_load_environment_plugin() {
+  const std::string named = nccl::setting_of_nccl("NCCL_ENV_PLUGIN");
+  return !nccl::is_word(named, "none") && nccl::open_plugin("libnccl-env", named, RTLD_LAZY) != nullptr;
+}
+
 Result<nccl::NetSurvey> survey_process() {
   const int release = nccl::Library::get()->version();
   if (settings::healing() == "off") return Status::usage("THESEUS_HEALING is off");
@@ -33,6 +38,7 @@ Result<nccl::NetSurvey> survey_process() {
   if (nccl::is_word(nccl::setting_of_nccl("NCCL_NET_PLUGIN"), "none")) {
     return Status::usage("NCCL_NET_PLUGIN is none (THESEUS_NET_PLUGIN_NEXT=none turns off only the site's plugin)");
   }
+  if (would_load_environment_plugin()) return Status::usage("an environment plugin gives NCCL its settings");
   THESEUS_TRY(check_settings_are_current());
   THESEUS_TRY(nccl::NetPlugin::get().status());
   return (*nccl::NetPlugin::get())->survey(release);
@@ -62,41 +68,50 @@ ProcessNetwork::ProcessNetwork()
   nccl::override_setting("NCCL_NET_PLUGIN", nccl::beside_library(nccl::kNetPluginFile));
 }
 
-Result<nccl::NetSurvey> ProcessNetwork::begin(bool job_spans_hosts) {
+Result<nccl::NetSurvey> ProcessNetwork::begin(const CommId& id, bool job_spans_hosts) {
   const std::lock_guard lock(mutex_);
-  ++choosing_;
   if (!std::exchange(has_begun_, true) && job_spans_hosts) add_profiler();
   THESEUS_TRY(obstacle_);
-  if (survey_.has_value()) return *survey_;
-  Result<nccl::NetSurvey> found =
-      job_spans_hosts ? survey_process()
-                      : Status::usage("the first communicator was on one host, and WORLD_SIZE told of no other");
-  obstacle_ = found.status();
-  if (found.ok()) survey_ = *found;
-  return found;
+  if (!survey_.has_value()) {
+    const Result<nccl::NetSurvey> found =
+        job_spans_hosts ? survey_process()
+                        : Status::usage("the first communicator was on one host, and WORLD_SIZE told of no other");
+    obstacle_ = found.status();
+    THESEUS_TRY(obstacle_);
+    survey_ = *found;
+  }
+  choosing_.insert(id);
+  return *survey_;
+}
+
+void ProcessNetwork::give_up(const std::string& why) {
+  const std::lock_guard lock(mutex_);
+  if (obstacle_.ok()) obstacle_ = Status::usage(why);
 }
 
 void ProcessNetwork::install() {
   if (survey_.has_value() && !std::exchange(is_installed_, true)) (*nccl::NetPlugin::get())->install(*survey_);
 }
 
-RealComm::Network ProcessNetwork::with_plugin() {
+RealComm::Network ProcessNetwork::with_plugin(const CommId& id) {
   const std::lock_guard lock(mutex_);
-  --choosing_;
+  choosing_.erase(id);
   install();
   (*nccl::NetPlugin::get())->wrap_connections(obstacle_.ok());
   note_net_plugin_in_use();
   return survey_.has_value() && survey_->wraps ? RealComm::Network() : RealComm::Network{nccl::kPluginName, true};
 }
 
-RealComm::Network ProcessNetwork::without_plugin(const std::string& why, const std::string& programs_name) {
+RealComm::Network ProcessNetwork::without_plugin(const CommId& id, const std::string& why,
+                                                 const std::string& programs_name) {
+  if (!why.empty()) give_up(why);
   const std::lock_guard lock(mutex_);
-  if (!why.empty() && obstacle_.ok()) obstacle_ = Status::usage(why);
+  choosing_.erase(id);
   // Another thread may have offered the plugin to its ranks already.
-  if (--choosing_ > 0 || obstacle_.ok()) install();
+  if (!choosing_.empty() || obstacle_.ok()) install();
   if (!survey_.has_value() || !is_installed_) return {"", is_named_by_user_};
   if (!obstacle_.ok()) (*nccl::NetPlugin::get())->wrap_connections(false);
-  return {survey_->wraps || !programs_name.empty() ? "" : survey_->network};
+  return {survey_->wraps || !programs_name.empty() ? programs_name : survey_->network};
 }
 
 }  // namespace theseus

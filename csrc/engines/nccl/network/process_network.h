@@ -5,7 +5,9 @@
 #include <mutex>
 #include <optional>
 #include <string>
+#include <unordered_set>
 
+#include "base/ids.h"
 #include "drivers/nccl/net_plugin.h"
 #include "engines/nccl/real_comm.h"
 
@@ -19,10 +21,12 @@ class ProcessNetwork {
   // Whether the user's settings name the plugin. NCCL then takes it for all communicators, without a check.
   bool is_named_by_user() const { return is_named_by_user_; }
   // Begins a communicator's choice. An error tells why this process does not use the plugin.
-  Result<nccl::NetSurvey> begin(bool job_spans_hosts);
+  Result<nccl::NetSurvey> begin(const CommId& id, bool job_spans_hosts);
   // Each begin() is followed by one of the next two. `why`: empty unless the plugin is given up for good.
-  RealComm::Network with_plugin();
-  RealComm::Network without_plugin(const std::string& why, const std::string& programs_name);
+  RealComm::Network with_plugin(const CommId& id);
+  RealComm::Network without_plugin(const CommId& id, const std::string& why, const std::string& programs_name);
+  // No later communicator gets the plugin.
+  void give_up(const std::string& why);
 
  private:
   ProcessNetwork();
@@ -33,7 +37,7 @@ class ProcessNetwork {
   bool has_begun_ = false;
   std::optional<nccl::NetSurvey> survey_;
   Status obstacle_;
-  int choosing_ = 0;  // communicators
+  std::unordered_set<CommId> choosing_;  // communicators to which the plugin is on offer
   bool is_installed_ = false;
 };
 
