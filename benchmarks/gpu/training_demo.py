@@ -62,6 +62,7 @@ def train(launcher: Sequence[str], reference: Sequence[Step]) -> list[Step]:
                     print(f"  {line}")
             heard = len(job.lines)
             print(line_of(job.steps(program)[:number], reference), flush=True)
+        assert "without healing" not in job.said(len(job.lines)), "the net plugin has not run, for the reason above"
         return job.steps(program)
 
 
