@@ -34,6 +34,7 @@ void Detours::delivered(size_t path, uint64_t bytes) {
     own.window.sure_at_delivery_ns = own.window.sure_ns;
   }
   own.shared.nic->delivered.fetch_add(bytes, std::memory_order_relaxed);
+  if (own.judge.slow()) own.shared.nic->over_slow.fetch_add(bytes, std::memory_order_relaxed);
   if (active_ && !has_path(own_, path)) paths_[0].shared.nic->detoured.fetch_add(bytes, std::memory_order_relaxed);
 }
 
@@ -45,9 +46,10 @@ void Detours::look(size_t path, uint64_t now) {
     own.window.sure_ns += span_ns;
     own.window.byte_ns += static_cast<double>(own.posted_at_look - own.settled) * static_cast<double>(span_ns);
   }
-  const uint64_t before = own.nic_bytes_at_look;
+  const uint64_t before = own.nic_bytes_at_look, slow_before = own.slow_bytes_at_look;
   skip(path, now);
   own.window.nic_bytes += own.nic_bytes_at_look - before;
+  own.window.slow_bytes += own.slow_bytes_at_look - slow_before;
 }
 
 void Detours::skip(size_t path, uint64_t now) {
@@ -55,6 +57,7 @@ void Detours::skip(size_t path, uint64_t now) {
   own.looked_at_ns = now;
   own.posted_at_look = own.posted;
   own.nic_bytes_at_look = own.shared.nic->delivered.load(std::memory_order_relaxed);
+  own.slow_bytes_at_look = own.shared.nic->over_slow.load(std::memory_order_relaxed);
 }
 
 // NCCL gives all NICs that it uses the same load, so each has a load of 1 or 0. If that were spread by the speeds, all

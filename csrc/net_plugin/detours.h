@@ -28,6 +28,7 @@ inline constexpr size_t kLineBytes = 128;
 // These two are shared by a job's processes on one host (host_records.h). They begin as zeros.
 struct NicRecord {
   std::atomic<uint64_t> delivered{0};   // bytes
+  std::atomic<uint64_t> over_slow{0};   // the part of them that slow paths have carried
   std::atomic<uint64_t> detoured{0};    // bytes that other NICs have delivered for it
   std::atomic<uint64_t> busy_at_ns{0};  // with connections of its own
   // For a check of the detours: its connections use all regular paths alike, whatever they measure. Never cleared.
@@ -105,6 +106,7 @@ class Detours {
  private:
   struct Window {
     uint64_t nic_bytes = 0;
+    uint64_t slow_bytes = 0;           // the part of them that slow paths have carried
     uint64_t bytes = 0;                // of this connection
     uint64_t sure_ns = 0;              // for which the path has certainly had something in flight
     uint64_t busy_ns = 0;              // for which it may have
@@ -120,6 +122,7 @@ class Detours {
     uint64_t looked_at_ns = 0;
     uint64_t posted_at_look = 0;
     uint64_t nic_bytes_at_look = 0;
+    uint64_t slow_bytes_at_look = 0;
     Window window = {};
     PathJudge judge = {};
     double reference = 0;  // the latest
@@ -165,6 +168,7 @@ class Detours {
   void adopt_verdict(size_t index, uint64_t now);
   bool has_enough_deliveries(size_t index, uint64_t now) const;
   void close_windows(uint64_t now);
+  RateBounds rate_of(const Path& path, const Window& window) const;
   void close_window(size_t index, uint64_t now);
   double reference_for(size_t index, uint64_t now, bool only_loaded) const;
   double reference_for(size_t index, const Window& window, uint64_t now) const;

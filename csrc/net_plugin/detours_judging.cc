@@ -167,16 +167,24 @@ void Detours::retry_unused_spares(uint64_t now) {
   });
 }
 
+RateBounds Detours::rate_of(const Path& path, const Window& window) const {
+  // Other connections' deliveries are counted in lumps, which a short time would turn into any rate.
+  const bool is_long = window.busy_ns >= timing_.window_ns / 2;
+  RateBounds rate{
+      per_second(is_long ? window.nic_bytes : std::min(window.nic_bytes, window.bytes), window.busy_ns),
+      has_queued(window) && is_long ? per_second(window.nic_bytes, window.sure_ns) : RateBounds::kUnbounded};
+  // If the peer's NIC is the slow one, what ours delivers to other hosts proves nothing, unless that leaves no room.
+  if (path.judge.slow() && rate.least < PathJudge::kRecovered * path.reference)
+    rate.least = std::min(rate.least, per_second(window.slow_bytes, window.busy_ns));
+  return rate;
+}
+
 void Detours::close_window(size_t index, uint64_t now) {
   Path& path = paths_[index];
   const Window window = std::exchange(path.window, {});
   // Short messages between the long ones would make a slow path seem to have recovered.
   if (!has_queued(window) && active_ && has_only_short_messages()) return;
-  // Other connections' deliveries are counted in lumps, which a short time would turn into any rate.
-  const bool is_long = window.busy_ns >= timing_.window_ns / 2;
-  const RateBounds rate{
-      per_second(is_long ? window.nic_bytes : std::min(window.nic_bytes, window.bytes), window.busy_ns),
-      has_queued(window) && is_long ? per_second(window.nic_bytes, window.sure_ns) : RateBounds::kUnbounded};
+  const RateBounds rate = rate_of(path, window);
   const bool was_slow = path.judge.slow();
   const double reference = reference_for(index, window, now);
   if (!was_slow || path.reference == 0) path.reference = reference;
@@ -184,8 +192,7 @@ void Detours::close_window(size_t index, uint64_t now) {
   path.delay_ns = window.byte_ns / static_cast<double>(window.bytes);
   const double grown = std::min(kLoadGrowth * path.judge.speed(), 1.0);
   path.judge.add(rate, path.reference);
-  if (was_slow && active_ && !std::isinf(rate.most) && keeps_up(index) && path.judge.speed() < grown)
-    path.judge.assume(grown);
+  if (was_slow && active_ && !std::isinf(rate.most) && keeps_up(index)) path.judge.raise_to(grown);
   if (was_slow && path.reference == 0) path.judge.assume(1);
   if (probe_.path == index) ++probe_.windows;
   if (has_queued(window) || probe_.path == index) path.shared.path->loaded_at_ns = now;

@@ -46,6 +46,13 @@ void PathJudge::assume(double speed) {
   fractions_.fill(RateBounds::kUnbounded);
 }
 
+void PathJudge::raise_to(double speed) {
+  if (speed <= speed_) return;
+  const auto shown = estimates_;
+  assume(speed);
+  std::ranges::transform(shown, estimates_.begin(), [speed](double each) { return std::max(each, speed); });
+}
+
 double PathJudge::highest_speed() const { return std::max({fractions_[0], fractions_[1], fractions_[2]}); }
 
 RateBounds PathJudge::rate() const { return {median_of_latest(least_), median_of_latest(most_)}; }

@@ -29,6 +29,8 @@ class PathJudge {
   void add(const RateBounds& window, double reference);
   // Replaces the verdict, and forgets the comparisons that led to it.
   void assume(double speed);
+  // Raises a slow path's speed to at least this. Windows that have shown more still count towards its recovery.
+  void raise_to(double speed);
 
   bool slow() const { return speed_ < 1; }
   // As a fraction of the reference; 1 unless the path is slow.

@@ -54,7 +54,8 @@ class Host {
       const uint64_t began = now;
       total_ += burst;
       while (std::ranges::any_of(senders_, [&](const Sender& each) { return each.done < total_; })) {
-        now += static_cast<uint64_t>(message_ns * (chance_() % 1000 < pauses_per_mille ? 400 : 0.2));
+        now += static_cast<uint64_t>(message_ns * (chance_() % 1000 < pauses_per_mille ? 400 : poll_interval));
+        nics_[1].delivered += static_cast<uint64_t>(to_other_hosts * poll_interval * kMessageBytes);
         for (Sender& sender : senders_) {
           poll(sender);
           const bool is_light = has_path(light, sender.own);
@@ -70,7 +71,9 @@ class Host {
   }
 
   std::array<double, kMaxPaths> health = {};
-  uint64_t burst = 240;  // messages of a connection in a step
+  uint64_t burst = 240;        // messages of a connection in a step
+  double poll_interval = 0.2;  // over the time of a message
+  double to_other_hosts = 0;   // the fraction of its rate that NIC 1 also delivers, over healthy paths
   uint64_t round_trip_ns = 8'000;
   PathSet light = 0;              // NICs whose connections send only short messages
   double copy_cost = 0;           // how often a detoured byte also passes its own NIC
@@ -242,6 +245,20 @@ TEST(Detours, IdleNicsHelpOneThatWasSlowFromTheStart) {
   }
 }
 
+TEST(Detours, ANicThatShowsItsFullRateIsBackAfterAFewWindows) {
+  for (uint64_t earlier = 64; earlier < 72; ++earlier) {  // it recovers at any point of a window
+    Host host({.gigabits = 0.1});
+    host.poll_interval = 0.02;  // so that even small parts are seen in flight
+    host.health[1] = 0.1;
+    host.burst = earlier;
+    EXPECT_GT(host.run(1).detoured, 0);
+    host.health[1] = 1;
+    host.burst = 8;  // one window
+    host.run(7);
+    EXPECT_EQ(host.run(1).detoured, 0) << earlier;
+  }
+}
+
 TEST(Detours, ANicComesBackWhereRoundTripsLimitAllRates) {
   for (const size_t busy : {1, 4}) {
     Host host({.busy = busy});
@@ -261,6 +278,18 @@ TEST(Detours, LightTrafficOnOtherNicsHidesNoSlowOne) {
   host.health[0] = 0.1;
   host.run(2);
   EXPECT_LT(host.run(20).time, 1.1 * 4 / 3.1);
+}
+
+// As in an all-to-all, where three hosts share a peer's NIC that is at a tenth.
+TEST(Detours, TrafficToOtherHostsDoesNotOverloadAPeersSlowNic) {
+  Host host({.nics = 2});
+  host.health[1] = 0.1 / 3;
+  host.to_other_hosts = 0.4;
+  host.run(2);
+  EXPECT_NEAR(0.5 - host.run(5).detoured, 0.1 / 1.1, 0.03);
+  host.health[1] = 0.6;  // all that the other hosts leave
+  host.run(5);
+  EXPECT_EQ(host.run(2).detoured, 0);
 }
 
 TEST(Detours, TwoSlowNicsDoNotLoadEachOther) {
