@@ -33,6 +33,8 @@ constexpr uint64_t kSpanWindows = 4;
 constexpr int kSlowerSpans = 2;
 constexpr uint64_t kSettlingWindows = 3;  // after which a rate no longer shows a detour's effect
 constexpr int kWithdrawnWindows = 64;
+// A single dip may be another connection's padding, so the first withdrawal only measures the slow path again.
+constexpr int kFirstWithdrawnWindows = 8;
 // Where round trips limit the rate, a path delivers whatever share it is given. So while a slow path takes about as
 // long as a healthy one, its share grows by this factor.
 constexpr double kLoadGrowth = 1.1;
@@ -299,7 +301,8 @@ void Detours::judge_detour() {
   episode.slower_spans = episode.detour_rate < kSlowerDetour * direct_rate() ? episode.slower_spans + 1 : 0;
   if (episode.slower_spans < kSlowerSpans) return;
   episode.slower_spans = 0;
-  episode.retry_at_window = episode.windows + (kWithdrawnWindows << std::min(episode.withdrawals++, kMostDoublings));
+  const size_t earlier = std::min(episode.withdrawals++, kMostDoublings);
+  episode.retry_at_window = episode.windows + (earlier == 0 ? kFirstWithdrawnWindows : kWithdrawnWindows << earlier);
 }
 
 }  // namespace theseus::nccl_net
