@@ -329,6 +329,18 @@ TEST(Detours, OneThatIsSlowerIsWithdrawn) {
   EXPECT_LT(host.run(50).time, 1.05 / 0.25);
 }
 
+TEST(Detours, OneThatWasSlowerOnlyForAMomentSoonResumes) {
+  Host host({});
+  host.health[1] = 0.25;
+  host.copy_cost = 2;
+  host.burst = 24;
+  for (const bool detours : {true, false}) {
+    for (int steps = 0; (host.run(1).detoured > 0) != detours; ++steps) ASSERT_LT(steps, 50);
+  }
+  host.copy_cost = 0;
+  EXPECT_GT(host.run(10).detoured, 0);  // about 20 windows
+}
+
 TEST(Detours, AForcedOneIsNeitherWithdrawnNorEnded) {
   for (const double health : {1.0, 0.25}) {
     Host host({.busy = 1});
