@@ -19,8 +19,6 @@ constexpr uint64_t kMinConnectBackoffNs = 10'000'000;
 constexpr uint64_t kMaxConnectBackoffNs = 500'000'000;
 // The kernel doubles the time between its own attempts, and would miss the end of an outage by as long as that lasted.
 constexpr uint64_t kAttemptNs = 1'000'000'000;
-constexpr int kTcpRtoMaxOption = 44;  // TCP_RTO_MAX_MS, which set_data_options() lowers
-constexpr int kUsualRtoMaxMs = 120'000;
 
 void set_option(int fd, int level, int option, int value) { setsockopt(fd, level, option, &value, sizeof value); }
 
@@ -89,8 +87,8 @@ Status TcpConnector::begin() {
   retry_at_ns_ = std::min(now_ns() + kAttemptNs, give_up_ns_);
   set_option(descriptor, IPPROTO_TCP, TCP_NODELAY, 1);
   socket_.set_data_options(buffer_bytes_);
-  // The kernel drops a closed socket whose receiver has no room as soon as its probes have reached this interval.
-  if (route_.like_plain_tcp) set_option(descriptor, IPPROTO_TCP, kTcpRtoMaxOption, kUsualRtoMaxMs);
+  // That limit would also end a connection whose receiver is stopped.
+  if (route_.like_plain_tcp) set_option(descriptor, IPPROTO_TCP, TCP_USER_TIMEOUT, 0);
   choose_congestion_control(descriptor, settings::tcp_congestion());
   sockaddr_storage address;
   if (local_.valid()) {

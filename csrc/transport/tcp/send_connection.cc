@@ -18,7 +18,10 @@ namespace {
 
 // With a smaller send buffer, TCP waits for delayed acknowledgements.
 constexpr int kMinBufferSegments = 8;
-constexpr uint8_t kClosed = 7;  // TCP_CLOSE, whose header clashes with linux/tcp.h
+constexpr uint8_t kClosed = 7;        // TCP_CLOSE, whose header clashes with linux/tcp.h
+constexpr int kTcpRtoMaxOption = 44;  // TCP_RTO_MAX_MS
+constexpr int kShortRtoMaxMs = 1000;  // as set_data_options() leaves it
+constexpr int kUsualRtoMaxMs = 120'000;
 
 // False if the kernel is too old to fill in the first `needed` bytes.
 bool read_tcp_info(int fd, tcp_info* info, size_t needed) {
@@ -69,6 +72,7 @@ Result<bool> TcpSendConnection::establish() {
   if (done.ok() && *done) {
     socket_ = connector_.take_socket();
     traffic_class_.join(socket_.fd());
+    fit_retry_interval(false);
   }
   return done;
 }
@@ -108,7 +112,21 @@ Status TcpSendConnection::failure(int error) const {
   return is_path_error(error) ? Status::remote(what + ": " + std::strerror(error)) : Status::from_errno(what, error);
 }
 
-void TcpSendConnection::shut_down() { shutdown(socket_.fd(), SHUT_WR); }
+// The kernel drops a closed socket, with its data, once its retries or window probes have reached the longest interval.
+// Probes from before the close count too, and a process may end without shut_down().
+void TcpSendConnection::fit_retry_interval(bool stalled) {
+  const bool backs_off = stalled || is_shut_down_ || route_.like_plain_tcp;
+  if (backs_off == backs_off_) return;
+  backs_off_ = backs_off;
+  const int longest_ms = backs_off ? kUsualRtoMaxMs : kShortRtoMaxMs;
+  setsockopt(socket_.fd(), IPPROTO_TCP, kTcpRtoMaxOption, &longest_ms, sizeof longest_ms);
+}
+
+void TcpSendConnection::shut_down() {
+  is_shut_down_ = true;
+  fit_retry_interval(false);
+  shutdown(socket_.fd(), SHUT_WR);
+}
 
 void TcpSendConnection::abort() {
   const linger reset{.l_onoff = 1, .l_linger = 0};
@@ -122,6 +140,7 @@ void TcpSendConnection::wait_for_room(WaitSet& waits) const {
 std::optional<uint64_t> TcpSendConnection::undelivered_bytes() {
   int bytes = 0;
   if (ioctl(socket_.fd(), SIOCOUTQ, &bytes) != 0) return std::nullopt;
+  if (bytes == 0) fit_retry_interval(false);
   return static_cast<uint64_t>(std::max(bytes, 0));
 }
 
@@ -133,7 +152,10 @@ bool TcpSendConnection::stalled_by_receiver() {
     return false;
   }
   // Unanswered window probes mean that the network is at fault, not the receiver. A reset leaves bytes unsent too.
-  return info.tcpi_unacked == 0 && info.tcpi_notsent_bytes > 0 && info.tcpi_probes <= 1 && info.tcpi_state != kClosed;
+  const bool stalled =
+      info.tcpi_unacked == 0 && info.tcpi_notsent_bytes > 0 && info.tcpi_probes <= 1 && info.tcpi_state != kClosed;
+  fit_retry_interval(stalled);
+  return stalled;
 }
 
 Status TcpSendConnection::status() {

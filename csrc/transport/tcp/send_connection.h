@@ -36,6 +36,7 @@ class TcpSendConnection final : public SendConnection {
 
  private:
   Status failure(int error) const;
+  void fit_retry_interval(bool stalled);
 
   const Route& route_;
   TcpConnector connector_;
@@ -43,6 +44,8 @@ class TcpSendConnection final : public SendConnection {
   TrafficClass traffic_class_;
   Receipt receipt_;
   size_t receipt_bytes_ = 0;  // of receipt_ that have arrived
+  bool is_shut_down_ = false;
+  bool backs_off_ = false;  // as far as TCP does by default
 };
 
 }  // namespace theseus

@@ -1,8 +1,10 @@
 // Real TCP connections that are reset or forgotten. simulation_test.cc covers the same rules under many more faults.
 #include <gtest/gtest.h>
 
+#include <chrono>
 #include <memory>
 #include <string>
+#include <thread>
 
 #include "transport/inbox.h"
 #include "unit/transport/fake_world.h"
@@ -83,6 +85,33 @@ TEST_P(TcpReconnection, ReplacesConnectionsThatAFirewallHasForgotten) {
   for (int rail = 0; rail < GetParam(); ++rail) ASSERT_GT(world.forget_connections(rail), 0);
   stream.total = 100;
   run_until([&] { return stream.done(); });
+}
+
+// With retries at most a second apart, Linux drops a closed socket at its fourth window probe, after 2.4 s.
+TEST(TcpDeparture, AReceiverWithoutRoomGetsWhatTheKernelHadTaken) {
+  const auto departures = std::make_shared<Departures>(2);
+  testing::TcpWorld world(2, 1, CheckedStream::kSlotBytes, 8,
+                          [&](MultiRailOptions& options) { options.departures = departures; });
+  MultiRail& sender = *world.links[0];
+  CheckedStream stream(sender, *world.links[1], 0, 0, 0);
+  stream.full_size = true;
+  stream.reading = false;
+  stream.total = 10'000;
+  const auto& port = static_cast<const RailSendPort&>(**sender.send_port(1, 0, 0));
+  const Deadline deadline = Deadline::after(60);
+  while (!port.sender().stalled() || port.window().handed_over() == port.window().acknowledged()) {
+    stream.step();
+    ASSERT_TRUE(sender.progress().ok() && !deadline.expired());
+  }
+  stream.total = port.window().handed_over();
+  world.links[0].reset();
+  std::this_thread::sleep_for(std::chrono::seconds(4));
+  stream.reading = true;
+  while (!stream.done() && !deadline.expired()) {
+    (void)world.links[1]->progress();  // may fail once all is read
+    stream.step();
+  }
+  EXPECT_EQ(stream.received, stream.total);
 }
 
 INSTANTIATE_TEST_SUITE_P(Rails, TcpReconnection, ::testing::Values(1, 2));
