@@ -136,7 +136,9 @@ def _filter(match: str, seconds: float) -> None:
 def _cut_control(verdict: str, seconds: float) -> None:
     ports = ", ".join({str(port) for _, port in _found(_own_listeners)})
     matches = [f"tcp dport {{ {ports} }} tcp flags & (syn | ack) == syn"]
-    matches += [f"tcp dport {own} ip saddr {address} tcp sport {port}" for own, address, port in _control_connections()]
+    matches += [
+        f"tcp dport {own} ip saddr {address} tcp sport {port}" for own, address, port in _found(_control_connections)
+    ]
     _filter("\n".join(f'iifname != "lo" {match} {verdict}' for match in matches), seconds)
 
 

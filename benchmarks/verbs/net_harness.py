@@ -6,6 +6,7 @@ As a program (`LIBRARY send|receive`) it is one end of a checked stream; `TwoPro
 from __future__ import annotations
 
 import ctypes as c
+import faulthandler
 import os
 import random
 import select
@@ -15,6 +16,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -107,6 +109,8 @@ class Plugin:
     def _log(self, level: int, _flags: int, _file: bytes, _line: int, text: bytes, first: int) -> None:
         if level == 2:
             self.warning = (text % c.string_at(first)).decode()
+            if __name__ == "__main__":  # the other end may fail first, and this one is then killed
+                print(self.warning, file=sys.stderr, flush=True)
 
     def call(self, name: str, *arguments: Any) -> None:
         """Raises PluginError."""
@@ -327,6 +331,9 @@ class TwoProcesses:
         wanted = self.received + messages * STEP_BYTES
         until(lambda: self.received >= wanted or not self.running() or None, 120)
         if not self.running():
+            for process in (self.sender, self.receiver):  # the later one may know the cause
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(10)
             raise ChildProcessError(f"an end of the stream has failed: {self.sender.poll()=}, {self.receiver.poll()=}")
 
     def __enter__(self) -> TwoProcesses:
@@ -361,8 +368,8 @@ def stream(library: str, role: str) -> None:
 
 
 if __name__ == "__main__":
+    faulthandler.enable()
     try:
         stream(*sys.argv[1:])
     except PluginError as error:
-        print(error, file=sys.stderr)
         sys.exit(error.code)

@@ -416,7 +416,11 @@ void FrameSession::search_round(double next_seconds) {
     if (age < (is_connected ? connected_pause : pause / 2)) {
       waiting[attempt->target] = true;
     } else if (age > kAttemptSeconds) {
-      is_connected ? discard(attempt) : failed(attempt, "no answer", false);
+      // A later attempt may have reached the host of a paused process.
+      const auto has_reached = [&](const Attempt& each) {
+        return each.target == attempt->target && each.connection != nullptr;
+      };
+      std::ranges::any_of(attempts_, has_reached) ? discard(attempt) : connected(attempt, ETIMEDOUT);
       if (state_ == State::Ended) return;
     }
   }
@@ -464,6 +468,7 @@ void FrameSession::connected(AttemptRef attempt, int error) {
       is_persistent_ && !was_closed_ && is_open() && !targets_[attempt->target].address.is_loopback();
   const bool may_pass = may_be_firewall || (options_.sets_up && dials_ && !ever_heard_);
   if (has_proven_target() ? is_proven(targets_[attempt->target]) : attempt->target == 0) connect_error_ = error;
+  if (error == ETIMEDOUT) return failed(attempt, "no answer", false);
   if (error != 0) return failed(attempt, std::strerror(error), error == ECONNREFUSED && !may_pass);
   reached_ = true;
   Target& target = targets_[attempt->target];

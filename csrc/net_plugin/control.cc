@@ -34,14 +34,6 @@ double retry_setting(const char* name, double usual) {
   return given.empty() ? usual : std::strtod(given.c_str(), nullptr);
 }
 
-// NCCL's tries, between which its pause grows linearly. `error` is 0 where packets vanish.
-double seconds_to_connect(int error) {
-  static const double retries = retry_setting("NCCL_SOCKET_RETRY_CNT", 34);
-  static const double first_pause = retry_setting("NCCL_SOCKET_RETRY_SLEEP_MSEC", 100) / 1e3;
-  const double one_try = error == 0 ? kNoAnswerSeconds : error == EHOSTUNREACH ? kNoNeighbourSeconds : 0;
-  return (retries + 1) * (one_try + first_pause * retries / 2);
-}
-
 // The hosts whose agents a connection of this process introduces. One for each is enough. For the watch thread.
 std::set<std::string>& introduced_hosts() {
   static auto& hosts = *new std::set<std::string>;
@@ -52,6 +44,16 @@ std::set<std::string>& introduced_hosts() {
 bool has_agent(const Peer& peer) { return peer.adapts && !peer.job.empty(); }
 
 }  // namespace
+
+// NCCL's tries, between which its pause grows linearly.
+double seconds_to_connect(int error) {
+  static const double retries = retry_setting("NCCL_SOCKET_RETRY_CNT", 34);
+  static const double first_pause = retry_setting("NCCL_SOCKET_RETRY_SLEEP_MSEC", 100) / 1e3;
+  const double one_try = error == 0 || error == ETIMEDOUT ? kNoAnswerSeconds
+                         : error == EHOSTUNREACH          ? kNoNeighbourSeconds
+                                                          : 0;
+  return (retries + 1) * (one_try + first_pause * retries / 2);
+}
 
 Control::Control(const Process& process, const CommId& id, int rank, const std::vector<int>& rails)
     : process_(process),
@@ -120,8 +122,14 @@ void Control::on_heartbeat() {
   is_overdue_ = session.overdue();
   may_have_ended_ = session.peer_may_be_gone();
   const bool may_be_paused = session.was_reached() && session.connect_error() == 0;
-  is_unreachable_ = is_overdue_ && !may_be_paused &&
-                    (!waits_like_nccl_ || session.silent_seconds() > seconds_to_connect(session.connect_error()));
+  // Each error uses up NCCL's tries at its own rate.
+  const double step = session.silent_seconds() - std::exchange(silent_seconds_, session.silent_seconds());
+  if (may_be_paused || step < 0) {
+    used_tries_ = 0;
+  } else if (step > 0) {
+    used_tries_ += step / std::max(step, seconds_to_connect(session.connect_error()));
+  }
+  is_unreachable_ = is_overdue_ && !may_be_paused && (!waits_like_nccl_ || used_tries_ >= 1);
   if (!is_unreachable_ || rank_ != kSender || !peers_.empty()) return;
   end(waits_like_nccl_ ? "it has not answered for " + std::to_string(static_cast<int>(session.silent_seconds())) +
                              " s (NCCL_SOCKET_RETRY_CNT)" + session.attempts_text()

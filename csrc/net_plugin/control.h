@@ -28,6 +28,8 @@ inline constexpr int kReceiver = 1;
 
 // For how long Linux retransmits by default, and so the outage that NCCL's sockets survive.
 inline constexpr double kTcpRetrySeconds = 925;
+// For how long NCCL tries to connect if every try ends with this errno. 0: none has ended yet.
+double seconds_to_connect(int error);
 
 class Control : public std::enable_shared_from_this<Control> {
  public:
@@ -96,6 +98,8 @@ class Control : public std::enable_shared_from_this<Control> {
   std::shared_ptr<Membership> membership_;
   Listener listener_;
   std::vector<Frame> unheard_;  // before listen()
+  double silent_seconds_ = 0;   // at the last heartbeat
+  double used_tries_ = 0;       // the fraction of NCCL's tries to connect that this silence would have taken
   std::atomic<bool> has_asked_{false};
   std::atomic<uint64_t> answer_holds_until_ns_{0};
   std::atomic<bool> is_silent_{false}, is_overdue_{false}, may_have_ended_{false}, is_unreachable_{false};

@@ -67,7 +67,7 @@ Result<Request*> RdmaReceiver::post(std::span<const Buffer> buffers) {
 }
 
 void RdmaReceiver::send_offers(uint32_t first, uint32_t count) {
-  const uint32_t lane = write_table(&table_->offers[first], count * uint32_t{sizeof(Offer)});
+  const uint32_t lane = write_table(offer_lane_, &table_->offers[first], count * uint32_t{sizeof(Offer)});
   for (uint32_t slot = first; slot < first + count; ++slot) {
     slots_[slot].offered_on = lane;
     if (lane == 0) [[unlikely]]
@@ -76,8 +76,7 @@ void RdmaReceiver::send_offers(uint32_t first, uint32_t count) {
 }
 
 // Copies a part of this end's table to the sender's. Returns the lane, or 0 if there is none with room.
-uint32_t RdmaReceiver::write_table(const void* entry, uint32_t bytes) {
-  Lane* const lane = offer_lane_;
+uint32_t RdmaReceiver::write_table(Lane* lane, const void* entry, uint32_t bytes) {
   if (lane == nullptr || lane->offers - lane->offers_done == kLaneWrites) return 0;
   ++lane->offers;
   const auto from = reinterpret_cast<uintptr_t>(entry);
@@ -218,14 +217,37 @@ void RdmaReceiver::on_turn(uint64_t /*now*/) {
   for (Lane& lane : lanes_) {
     const verbs::Port& port = *ports_.by_path[lane.path];
     if (lane.queues != nullptr && !port.up() && control_->answers()) stop(lane, port.address().status());
-    if (lane.stopped && control_->is_overdue()) check_sender(lane);
+    if (lane.stopped) check_sender(lane);
   }
+  check_signalled_offers();
+}
+
+bool RdmaReceiver::has_open_offer(uint32_t lane) const {
+  return std::ranges::any_of(
+      slots_, [lane](const Slot& slot) { return slot.taken && !slot.complete && slot.offered_on == lane; });
+}
+
+// No NIC has carried these offers, so none would tell of a dead sender. An empty write asks each lane, since the
+// sender may only lack its control network.
+void RdmaReceiver::check_signalled_offers() {
+  const bool is_unreachable = control_->is_unreachable();
+  bool has_lane = false;
+  for (Lane& lane : lanes_) {
+    if (lane.queues == nullptr) continue;
+    has_lane = true;
+    const bool probes = is_unreachable && has_open_offer(0);
+    if (probes && !lane.probed) (void)write_table(&lane, table_.get(), 0);
+    lane.probed = probes;
+  }
+  if (has_lane || !has_open_offer(0) || control_->answers() || !is_unreachable) return;
+  fail(
+      Status::remote("the sender has no working queue pair, and does not answer on the control network "
+                     "(NCCL_SOCKET_RETRY_CNT, THESEUS_HEARTBEAT_TIMEOUT)"));
 }
 
 // A sender that has ended or vanished replaces no lane.
 void RdmaReceiver::check_sender(const Lane& stopped) {
-  const auto waits = [&](const Slot& slot) { return slot.taken && !slot.complete && slot.offered_on == stopped.id; };
-  if (std::ranges::none_of(slots_, waits)) return;
+  if (!has_open_offer(stopped.id) || control_->answers() || !control_->is_overdue()) return;
   fail(Status::remote("the sender answers neither over " + ports_.by_path[stopped.path]->name() +
                       " nor on the control network (THESEUS_HEARTBEAT_TIMEOUT, NCCL_IB_TIMEOUT)"));
 }

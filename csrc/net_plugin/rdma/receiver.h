@@ -41,6 +41,7 @@ class RdmaReceiver final : public RdmaEnd {
     RemoteMemory table;
     std::unique_ptr<LaneQueues> queues = nullptr;  // null before it is connected, and after it is stopped
     bool stopped = false;
+    bool probed = false;   // since the sender became unreachable
     uint64_t arrived = 0;  // writes
     uint64_t offers = 0;   // writes posted
     uint64_t offers_done = 0;
@@ -60,13 +61,15 @@ class RdmaReceiver final : public RdmaEnd {
   Piece piece_of(Immediate immediate, const Lane& lane) const;
   bool take_piece(const Piece& piece, size_t path);
   void count_placed(const Piece& piece);
-  uint32_t write_table(const void* entry, uint32_t bytes);
+  uint32_t write_table(Lane* lane, const void* entry, uint32_t bytes);
   // A sender may close as soon as its pieces are in the staging memory, so a failure is told only after their copies.
   bool has_ended() const { return !status_.ok() && (staging_ == nullptr || staging_->copying() == 0); }
   bool is_complete(uint32_t first) const;
   void send_offers(uint32_t first, uint32_t count);
   void signal_offer(uint32_t slot);
+  bool has_open_offer(uint32_t lane) const;
   void check_sender(const Lane& stopped);
+  void check_signalled_offers();
   void poll();
   Status poll(Lane& lane);
   void stop(Lane& lane, const Status& why);

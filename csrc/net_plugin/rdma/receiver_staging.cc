@@ -49,7 +49,7 @@ void RdmaReceiver::poll_staging() {
   for_slots(copied->slots, [this](uint32_t slot) {
     count_placed(staged_[slot].piece);
     table_->releases[slot] = staged_[slot].piece.ticket;
-    staged_[slot].released_on = write_table(&table_->releases[slot], sizeof(uint32_t));
+    staged_[slot].released_on = write_table(offer_lane_, &table_->releases[slot], sizeof(uint32_t));
     if (staged_[slot].released_on == 0) signal_release(slot);
   });
 }

@@ -1,6 +1,8 @@
 #include "net_plugin/tcp/connection.h"
 
 #include <algorithm>
+#include <cerrno>
+#include <cstring>
 
 #include "net_plugin/paths.h"
 #include "ranks/open_rails.h"
@@ -131,18 +133,39 @@ bool TcpEnd::is_broken(int channel) {
   return !control_->answers() && (has_worked || control_->is_unreachable());
 }
 
+// An address that refuses from the start gets only as long as NCCL gives it, unless another rail takes its messages.
+Status TcpEnd::check_refusals(int channel) {
+  const Result<SendPort*> found = network_->send_port(kReceiver, rails_[0], channel);
+  if (!found.ok()) return found.status();
+  const auto& port = static_cast<const RailSendPort&>(**found);
+  const bool never_worked = port.lost() && port.posted() > 0 && port.window().ever_handed_over() == 0;
+  const std::string why = never_worked ? port.sender().last_failure() : "";
+  if (!why.ends_with(std::strerror(ECONNREFUSED))) {
+    refusals_.erase(channel);
+    return {};
+  }
+  const double seconds = seconds_to_connect(ECONNREFUSED);
+  const bool expired = refusals_.try_emplace(channel, Deadline::after(seconds)).first->second.expired();
+  if (!expired || static_cast<double>(port.waiting_ns(now_ns())) <= seconds * 1e9) return {};
+  return Status::remote(why + " (NCCL_SOCKET_RETRY_CNT); look for a firewall, or see NCCL_SOCKET_IFNAME");
+}
+
 // A process that ends with unread frames resets its control connection, as a firewall does.
-void TcpEnd::look_for_dead_peer() {
+Status TcpEnd::look_for_dead_peer() {
   look_at_ns_ = now_ns() + kLookForDeadPeerNs;
   if (std::ranges::any_of(tags_, [this](const auto& each) { return is_broken(each.first); }) &&
       control_->may_have_ended())
     control_->close("its connections have ended");
+  if (control_->rank() != kSender || !control_->waits_like_nccl()) return {};
+  for (const auto& [channel, tag] : tags_) THESEUS_TRY(check_refusals(channel));
+  return {};
 }
 
 void TcpEnd::progress() {
   if (!status_.ok()) return;
-  if (now_ns() >= look_at_ns_) look_for_dead_peer();
-  if (const Status status = advance(); !status.ok()) fail(status);
+  Status status = now_ns() >= look_at_ns_ ? look_for_dead_peer() : Status();
+  if (status.ok()) status = advance();
+  if (!status.ok()) fail(status);
 }
 
 void TcpEnd::fail(const Status& why) {

@@ -75,13 +75,15 @@ class TcpEnd : public End {
   bool has_rdma() const { return control_->both()[static_cast<size_t>(control_->rank())].rdma.usable; }
   Result<int> channel_of(int tag);
   bool is_broken(int channel);
-  void look_for_dead_peer();
+  Status check_refusals(int channel);
+  Status look_for_dead_peer();
   void progress();
   void fail(const Status& why);
 
   std::mutex mutex_;
   Status status_;
   uint64_t look_at_ns_ = 0;
+  std::map<int, Deadline> refusals_;  // by channel: when NCCL would stop connecting
   std::list<Group> requests_;
   std::map<int, int> tags_;         // by channel
   std::unique_ptr<GpuCopies> gpu_;  // null until GPU memory is registered

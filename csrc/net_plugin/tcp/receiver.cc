@@ -5,6 +5,12 @@
 #include "net_plugin/copy_lines.h"
 
 namespace theseus::nccl_net {
+namespace {
+
+// Longer than TCP pauses between two retransmissions.
+constexpr uint64_t kLateDetourNs = 130'000'000'000;
+
+}  // namespace
 
 void TcpReceiver::add(int channel, Transfer& transfer) {
   Channel& own = channels_[channel];
@@ -27,16 +33,29 @@ Status TcpReceiver::advance() {
   const Status status = network_->progress();
   bool deserted = false;
   for (auto& [number, channel] : channels_) {
-    bool over = control_->other_has_left();
-    for (RecvPort* port : channel.ports) {
-      const Result<bool> ahead = drain(channel, *port);
-      if (!ahead.ok()) return ahead.status();
-      over = over && (*ahead || network_->exhausted(*port));
-    }
-    deserted |= over && !channel.unfinished.empty();
+    const Result<bool> over = drain_all(channel);
+    if (!over.ok()) return over.status();
+    deserted |= *over && !channel.unfinished.empty();
   }
   if (all_done()) return network_->flush(Deadline::never());  // sends the receipts, and does not wait
   return deserted ? sender_has_left() : status;
+}
+
+// True if nothing more can come for the posted receives. A detour on a dead rail never shows its end.
+Result<bool> TcpReceiver::drain_all(Channel& channel) {
+  const bool has_left = control_->other_has_left();
+  bool over = has_left;
+  for (RecvPort* port : channel.ports) {
+    const Result<bool> ahead = drain(channel, *port);
+    if (!ahead.ok()) return ahead.status();
+    if (!has_left || *ahead) continue;
+    if (!network_->exhausted(*port)) {
+      over = false;
+    } else if (port == channel.ports.front() && channel.detours_end_ns == 0) {
+      channel.detours_end_ns = now_ns() + kLateDetourNs;
+    }
+  }
+  return over || (channel.detours_end_ns != 0 && now_ns() > channel.detours_end_ns);
 }
 
 // True if the port has gone on to a message whose receive is not posted.
@@ -50,6 +69,7 @@ Result<bool> TcpReceiver::drain(Channel& channel, RecvPort& port) {
       continue;
     }
     if (header.message >= channel.posted) return true;
+    channel.detours_end_ns = 0;
     THESEUS_TRY(
         place(channel, header, static_cast<const uint8_t*>(piece->data) + sizeof header, piece->bytes - sizeof header));
     port.release();

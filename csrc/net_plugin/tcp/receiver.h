@@ -18,11 +18,13 @@ class TcpReceiver final : public TcpEnd {
     std::vector<RecvPort*> ports;
     std::map<uint64_t, Transfer*> unfinished;  // by message
     uint64_t posted = 0;
+    uint64_t detours_end_ns = 0;  // 0: the own path has not ended, or a piece has just come
   };
 
   void add(int channel, Transfer& transfer) override;
   Status advance() override;
   Status open_ports(int number, Channel& channel);
+  Result<bool> drain_all(Channel& channel);
   static Result<bool> drain(Channel& channel, RecvPort& port);
   static Status place(Channel& channel, const PieceHeader& header, const uint8_t* data, size_t bytes);
 

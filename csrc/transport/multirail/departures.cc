@@ -38,7 +38,9 @@ bool RailDepartures::stalled(const RailRecvPort& port, uint64_t now) {
   LastProgress& last = last_progress_[&port];
   const uint64_t amount = port.bytes_read() + port.receipt().complete;
   if (last.at_ns == 0 || amount != last.amount) last = {amount, now};
-  const double seconds = std::max(settings::heartbeat_timeout(), context_.like_plain_tcp ? context_.patience : 0);
+  // A spare connection on a dead rail never ends, and a plain socket would not wait for it.
+  const bool patient = context_.like_plain_tcp && port.open();
+  const double seconds = std::max(settings::heartbeat_timeout(), patient ? context_.patience : 0);
   return static_cast<double>(now - last.at_ns) > seconds * 1e9;
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -24,8 +25,8 @@ LIBRARY, CASE, SECONDS = sys.argv[1], sys.argv[2], float(sys.argv[3])
 
 
 @contextmanager
-def dropping(match: str) -> Iterator[None]:
-    rules = f"table inet outage {{\nchain input {{\ntype filter hook input priority 0\n{match} drop\n}}\n}}\n"
+def dropping(match: str, verdict: str = "drop") -> Iterator[None]:
+    rules = f"table inet outage {{\nchain input {{\ntype filter hook input priority 0\n{match} {verdict}\n}}\n}}\n"
     subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)
     yield
     subprocess.run(["nft", "delete table inet outage"], check=True)
@@ -63,7 +64,13 @@ def all_nics_out(plugin: Plugin) -> None:
 def closed_before_a_late_receiver(plugin: Plugin) -> None:
     """The kernel has taken more than the receiver has room for."""
     sender, receiver = (End(plugin, end) for end in plugin.pair())
-    while "notsent" not in subprocess.check_output(["ss", "-Hti"], text=True):
+
+    def is_full() -> bool | None:
+        """Bytes also wait for a delayed acknowledgement. Only a closed window makes the probes back off."""
+        sockets = subprocess.check_output(["ss", "-HOtio"], text=True)
+        return "notsent" in sockets and (bool(re.search("persist.*backoff.*notsent", sockets)) or None)
+
+    while not until(is_full):
         until(partial(sender.send, iter([PIECE // 4])))
     until(partial(sender.send, iter([PIECE // 4])))
     sender.close("closeSend")
@@ -71,6 +78,32 @@ def closed_before_a_late_receiver(plugin: Plugin) -> None:
     receive = partial(receiver.receive, iter([PIECE // 4] * sender.done))
     for _ in range(sender.done):
         until(receive)
+
+
+def failure_of(step: Callable[[], object]) -> str:
+    try:
+        until(step)
+    except net.PluginError as error:
+        return str(error)
+    return ""
+
+
+def closed_with_dead_spares(plugin: Plugin) -> None:
+    sender, receiver = (End(plugin, end) for end in plugin.pair())
+    transfer(sender, receiver, [100])
+    sockets = subprocess.check_output(["ss", "-HOtin"], text=True)
+    sent = {port: int(count) for port, count in re.findall(r":(\d+) .*bytes_sent:(\d+)", sockets)}
+    spares = [port for port, count in sent.items() if count == min(sent.values())]  # they have only said hello
+    with dropping(f"tcp sport {{ {', '.join(spares)} }}"):
+        sender.close("closeSend")
+        assert "the sender has closed" in failure_of(partial(receiver.receive, iter([100])))
+
+
+def data_refused(plugin: Plugin) -> None:
+    os.environ["NCCL_SOCKET_RETRY_CNT"] = "3"
+    sender = End(plugin, plugin.pair()[0])
+    with dropping("tcp flags & (syn | ack) == syn", "reject with tcp reset"):
+        assert "refused (NCCL_SOCKET_RETRY_CNT)" in failure_of(partial(sender.send, iter([100])))
 
 
 def control_out(plugin: Plugin) -> None:

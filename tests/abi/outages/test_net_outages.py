@@ -25,6 +25,9 @@ FULL_SHM = ["sh", "-c", 'mount -t tmpfs -o size=4k none /dev/shm && echo >/dev/s
         pytest.param("tcp", "all_nics_out", 15, marks=pytest.mark.slow),
         pytest.param("tcp", "closed_before_a_late_receiver", 4, marks=pytest.mark.slow),
         pytest.param("tcp", "killed_ranks", 0, marks=pytest.mark.slow),
+        pytest.param("one_nic", "all_nics_out", 4, marks=pytest.mark.slow),
+        pytest.param("tcp", "closed_with_dead_spares", 0, marks=pytest.mark.exhaustive),
+        pytest.param("tcp", "data_refused", 0, marks=pytest.mark.exhaustive),
         pytest.param("site", "killed_ranks", 0, marks=pytest.mark.exhaustive),
         pytest.param("tcp", "all_nics_out", 60, marks=pytest.mark.exhaustive),
         pytest.param("site", "control_out", 70, marks=pytest.mark.exhaustive),
@@ -39,6 +42,8 @@ def test_the_plugin_fares_as_nccl_would(library: str, site: dict, network: str, 
         pytest.skip("no network namespace with a firewall: install nftables and iproute2, and run as root")
     settings = emulated_verbs() if network == "verbs" else site if network == "site" else TCP
     environment = {name: value for name, value in os.environ.items() if not name.endswith("_TIMEOUT")} | settings
+    if network == "one_nic":
+        environment["THESEUS_NICS"] = "lo"
     environment["PYTHONPATH"] = f"{binding.REPOSITORY}:{binding.REPOSITORY / 'tests'}"
     command = ["unshare", "-Urnm" if os.getuid() else "-nm", *FULL_SHM, sys.executable, "-m", "abi.outages.cases"]
     done = subprocess.run(

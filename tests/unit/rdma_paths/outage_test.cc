@@ -151,6 +151,56 @@ TEST_F(Outage, EndsARefusedConnectWhenNcclWould) {
   EXPECT_NE(dial(4).status().message().find("Connection refused"), std::string::npos);
 }
 
+TEST_F(Outage, ThatEndsWithRefusalsLeavesAConnectItsOtherTries) {
+  world_.cut_control_network();
+  ASSERT_EQ(dial(200).value(), nullptr);
+  world_.mend();
+  reject_control();
+  ASSERT_TRUE(dial(30).ok());
+  world_.mend();
+  ASSERT_NE(dial(10).value(), nullptr);
+}
+
+TEST_F(Outage, OfAHostThatWasReachedIsNoPause) {
+  world_.set({{"THESEUS_HEARTBEAT_TIMEOUT", "10"}});
+  ASSERT_EQ(dial(0).value(), nullptr);
+  ASSERT_TRUE(world_.kernel.run(1, [&] { return !world_.kernel.connections(1).empty(); }));
+  world_.cut_control_network();
+  EXPECT_NE(dial(15).status().message().find("THESEUS_HEARTBEAT_TIMEOUT"), std::string::npos);
+}
+
+TEST_F(Outage, OfASenderBeforeItsFirstQueuePairEndsAReceive) {
+  job_.connect({});
+  job_.may_fail = true;
+  reject_control();
+  queue();
+  world_.run(job_, 55);
+  EXPECT_EQ(failure_at(1), "");
+  world_.run(job_, 15);
+  EXPECT_NE(failure_at(1).find("no working queue pair"), std::string::npos) << failure_at(1);
+}
+
+// The receiver has had no write that shows it a lane, so its offers take the control session.
+class OutageAfterEarlyOffers : public Outage {
+ protected:
+  OutageAfterEarlyOffers() {
+    job_.connect({});
+    world_.pause_polling(0, 200);
+    job_.queue(1e-6, 512 << 10);
+    world_.run(job_, 0.01);
+    reject_control();
+  }
+};
+
+TEST_F(OutageAfterEarlyOffers, OfControlIsSurvived) { world_.finish(job_, 201); }
+
+TEST_F(OutageAfterEarlyOffers, OfTheSenderIsAnError) {
+  job_.may_fail = true;
+  on_all_nics(0, World::Fault::Silent);
+  world_.run(job_, 110);
+  EXPECT_NE(failure_at(1).find("no working queue pair"), std::string::npos) << failure_at(1);
+}
+
 TEST_F(Outage, EndsAConnectAtTheUsersLimits) {
   world_.cut_control_network();
   for (const auto& [name, seconds] : {std::pair("THESEUS_INIT_TIMEOUT", 30), {"THESEUS_HEARTBEAT_TIMEOUT", 10}}) {
