@@ -12,7 +12,7 @@
 namespace theseus::nccl_net {
 namespace {
 
-SiteLibrary site_library;
+SiteLibrary site_library;  // it stays loaded, as this library does
 
 const void* find_net_table(int version) {
   static const auto& network = *new std::string(nccl::setting_of_nccl("NCCL_NET"));

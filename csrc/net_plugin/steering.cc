@@ -77,6 +77,7 @@ class SteeredPlugin final : public nccl::NetPlugin {
     }
     const std::string named = nccl::setting_of_nccl("NCCL_NET");
     const SiteLibrary site = find_site_library(kNewestExportedVersion, named);
+    const nccl::OpenLibrary closed(site.handle);  // if ours is not installed, NCCL must be able to unload it
     if (site.net == nullptr) return survey_own_transport(*process, named, release);
     return nccl::NetSurvey{name_in(site.net), true,
                            file_at(site.net) + rdma_devices() + std::to_string(process->self.rdma.ports.size())};

@@ -8,7 +8,7 @@ namespace theseus::nccl_net {
 inline constexpr int kOldestNetVersion = 6;
 inline constexpr int kNewestExportedVersion = 24;
 
-// It stays loaded, as this library does.
+// The caller owns the handle.
 struct SiteLibrary {
   void* handle = nullptr;
   const void* net = nullptr;  // the table that NCCL would use; null if NCCL_NET names another

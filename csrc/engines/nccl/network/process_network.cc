@@ -25,6 +25,14 @@ Status check_settings_are_current() {
   return {};
 }
 
+// A site may also have installed it under another name, or linked its own plugins to it.
+bool nccl_would_load_ours() {
+  const std::string named = nccl::setting_of_nccl("NCCL_NET_PLUGIN");
+  if (nccl::names_our_net_plugin(named)) return true;
+  const nccl::OpenLibrary library = nccl::open_plugin("libnccl-net", named, RTLD_LAZY);
+  return library != nullptr && dlsym(library.get(), nccl::kNetPluginMark) != nullptr;
+}
+
 bool would_load_environment_plugin() {
   const std::string named = nccl::setting_of_nccl("NCCL_ENV_PLUGIN");
   return !nccl::is_word(named, "none") && nccl::open_plugin("libnccl-env", named, RTLD_LAZY) != nullptr;
@@ -59,12 +67,11 @@ ProcessNetwork& ProcessNetwork::get() {
 }
 
 ProcessNetwork::ProcessNetwork()
-    : is_named_by_user_(nccl::names_our_net_plugin(nccl::setting_of_nccl("NCCL_NET_PLUGIN")) ||
-                        nccl::is_word(nccl::setting_of_nccl("NCCL_NET"), nccl::kPluginName)) {
+    : is_named_by_user_(nccl_would_load_ours() || nccl::is_word(nccl::setting_of_nccl("NCCL_NET"), nccl::kPluginName)) {
   if (!is_named_by_user_) return;
   obstacle_ = Status::usage("NCCL_NET or NCCL_NET_PLUGIN names the net plugin, which all ranks must then do");
   note_net_plugin_in_use();
-  if (nccl::names_our_net_plugin(nccl::setting_of_nccl("NCCL_NET_PLUGIN"))) return;
+  if (nccl_would_load_ours()) return;
   nccl::override_setting("NCCL_NET_PLUGIN", nccl::beside_library(nccl::kNetPluginFile));
 }
 
