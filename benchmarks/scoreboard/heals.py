@@ -23,6 +23,7 @@ from benchmarks.scoreboard.jobs import Store
 from benchmarks.scoreboard.judge import (
     HEALED_STEPS,
     MOST_SATURATED,
+    RELIEVED,
     healed_share,
     steps_until_back,
     steps_until_relieved,
@@ -44,6 +45,7 @@ class Verdict:
     healed: bool
     back: bool
     same_bits: bool
+    left_early: bool  # the load had moved before any fault
     words: list[str]
 
 
@@ -67,7 +69,7 @@ def verdict_of(column: str, ours: Course | None, nccl: Course | None) -> Verdict
         f"{median(times[-HEALED_STEPS:]):.2f}" if times else "-",
         "CPU" if ours.saturated > MOST_SATURATED else "",
     ]
-    return Verdict(healed is not None, back is not None, same_bits, words)
+    return Verdict(healed is not None, back is not None, same_bits, ours.shares[ours.nic] < RELIEVED * healthy, words)
 
 
 def _tell(name: str, course: Course) -> None:
@@ -80,10 +82,21 @@ def _tell(name: str, course: Course) -> None:
         print(f"  {column}: {under}; then {after} {episode.failure}", file=sys.stderr)
 
 
+def _is_open(ours: Course | None, nccl: Course | None, columns: list[str]) -> bool:
+    """A course that a failure has cut short is kept, so that a second try cannot hide the failure."""
+    if not ours or not nccl:
+        return True
+    healthy = nccl.shares[ours.nic]
+    has_failed = any(
+        each.failure or steps_until_back(each.after.shares, healthy) is None for each in ours.episodes.values()
+    )
+    return not has_failed and not set(columns) <= set(ours.episodes)
+
+
 def measure_ours(store: Store, given: argparse.Namespace, log: Path) -> None:
     """Measures the rows of which the store lacks a chosen fault."""
     known = {row: store.load(row, OURS, Course) for row in given.rows}
-    missing = [row for row, course in known.items() if not course or set(given.columns) - set(course.episodes)]
+    missing = [row for row, ours in known.items() if _is_open(ours, store.load(row, NCCL, Course), given.columns)]
     rows = {row: nccl for row in missing if (nccl := store.load(row, NCCL, Course))}
     for row, course in under_faults(rows, given.columns, store.setup, given.patience, log):
         store.save(row, OURS, course)
@@ -116,6 +129,7 @@ def show(stores: list[Store], given: argparse.Namespace, machine: dict[str, obje
     counts = {
         "not measured": len(cells) - len(judged),
         "not healed": sum(not cell.healed for cell in judged),
+        "the load had moved while healthy": sum(cell.left_early for cell in judged),
         "not back": sum(not cell.back for cell in judged),
         "other bits than a healthy job on NCCL": sum(not cell.same_bits for cell in judged),
     }
@@ -124,7 +138,7 @@ def show(stores: list[Store], given: argparse.Namespace, machine: dict[str, obje
         minutes = sum(store.minutes(given.rows, [what]) for store in stores)
         results.append(Result(f"time to measure {name}", minutes, None, "minutes"))
     status = finish(given, machine, results, scoreboard=[HEADERS, *lines])
-    return status if len(judged) == len(cells) else 2
+    return status if len(judged) == len(cells) or any(not (cell.healed and cell.back) for cell in judged) else 2
 
 
 def _arguments() -> argparse.Namespace:
