@@ -60,7 +60,9 @@ Result<nccl::NetSurvey> survey_own_transport(const Process& process, const std::
   nccl::NetSurvey found{rdma.usable ? "IB" : "Socket", false, ""};
   if (!named.empty() && !nccl::is_word(named, found.network.c_str())) return Status::usage("NCCL_NET is " + named);
   for (int index = 0; index < devices.count(); ++index) {
-    const Device& device = **devices.at(index);
+    const Result<const Device*> each = devices.at(index);
+    if (!each.ok()) return each.status();
+    const Device& device = **each;
     found.hardware +=
         device.name + " " + std::to_string(device.guid) + " " + std::to_string(device.memory_kinds) + "\n";
   }

@@ -60,7 +60,10 @@ def test_only_the_tables_are_exported(library: str) -> None:
     listing = subprocess.check_output(["nm", "-D", "--defined-only", library], text=True)
     names = {line.split()[-1] for line in listing.splitlines()} - {"_end", "_edata", "__bss_start"}
     kinds = ["NetPlugin", "CollNetPlugin", "GinPlugin", "RmaPlugin", "TunerPlugin", "Profiler"]
-    assert names == {f"nccl{kind}_v{version}" for kind in kinds for version in range(1, 25)} | {"theseusNetPlugin"}
+    assert names == {f"nccl{kind}_v{version}" for kind in kinds for version in range(1, 25)} | {
+        "theseusNetPlugin",
+        "theseusNetControl",
+    }
 
 
 @pytest.mark.parametrize("network", ["tcp", "verbs"])

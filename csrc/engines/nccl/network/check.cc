@@ -30,7 +30,7 @@ constexpr auto kDiskPatience = std::chrono::seconds(2);
 
 // A file system may hang, so `work` runs on a thread that can be left behind.
 template <class Work>
-auto unless_disk_hangs(Work work) -> std::optional<decltype(work())> {
+auto unless_disk_hangs(const Work& work) -> std::optional<decltype(work())> {
   std::packaged_task<decltype(work())()> task([work] {
     become_library_thread("theseus-verdict");
     return work();
