@@ -14,12 +14,11 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.harness import Result, describe, finish, in_words, parser, table
-from benchmarks.rigs.machine import ROOT
 from benchmarks.rigs.steps import differences
 from benchmarks.rigs.training import lacking
 from benchmarks.scoreboard.board import COLUMNS, LAYOUTS, NETWORKS, ROWS, Setup
 from benchmarks.scoreboard.episodes import FAULTS, RATE, Course, on_nccl, under_faults
-from benchmarks.scoreboard.jobs import Store
+from benchmarks.scoreboard.jobs import Store, parse_with_store
 from benchmarks.scoreboard.judge import (
     HEALED_STEPS,
     MOST_SATURATED,
@@ -147,18 +146,8 @@ def _arguments() -> argparse.Namespace:
     made.add_argument("--columns", nargs="+", choices=FAULTS, help="all if not given; with --quick, tenth")
     made.add_argument("--layouts", nargs="+", choices=LAYOUTS, help="2x4 and 4x2 if not given; with --quick, 2x2")
     made.add_argument("--networks", nargs="+", choices=NETWORKS, help="tcp and verbs if not given; with --quick, tcp")
-    made.add_argument("--folder", type=Path, default=ROOT / "build" / "scoreboard", help="for measurements and logs")
-    made.add_argument(
-        "--keep",
-        choices=["none", "baselines", "all"],
-        default="baselines",
-        help="which measurements to use again: the baselines are NCCL alone; all continues a run",
-    )
     made.add_argument("--only-baselines", action="store_true", help="measure NCCL alone, which needs no idle machine")
-    made.add_argument("--patience", type=float, default=60, help="seconds without a step, after which a job hangs")
-    given = made.parse_args()
-    if not 0 < given.patience <= 3600:
-        made.error("--patience takes more than 0 and up to 3600 seconds")
+    given = parse_with_store(made, keep="baselines", patience=60)
     for name, quick, usual in (
         ("rows", "ddp", tuple(ROWS)),
         ("columns", "tenth", FAULTS),

@@ -198,6 +198,24 @@ def show(store: Store, given: argparse.Namespace, machine: dict[str, object]) ->
     return status if len(details) == len(cells) else 2
 
 
+def parse_with_store(made: argparse.ArgumentParser, keep: str, patience: float) -> argparse.Namespace:
+    """Adds the options of a run that can be continued, with these defaults, and parses the command line."""
+    made.add_argument("--folder", type=Path, default=ROOT / "build" / "scoreboard", help="for measurements and logs")
+    made.add_argument(
+        "--keep",
+        choices=["none", "baselines", "all"],
+        default=keep,
+        help="which measurements to use again: the baselines are those without Theseus; all continues a run",
+    )
+    made.add_argument(
+        "--patience", type=float, default=patience, help="seconds without a step, after which a job hangs"
+    )
+    given = made.parse_args()
+    if not 0 < given.patience <= 3600:
+        made.error("--patience takes more than 0 and up to 3600 seconds")
+    return given
+
+
 def main() -> int:
     """Entry point: 0, 1 if --check and a target is missed, 2 if a cell could not be measured."""
     made = parser(__doc__)
@@ -213,17 +231,7 @@ def main() -> int:
     )
     made.add_argument("--network", choices=NETWORKS, default=Setup.network, help="verbs is emulated, with GPUDirect")
     made.add_argument("--layout", choices=LAYOUTS, default=Setup.layout, help="hosts x the GPUs and NICs of each")
-    made.add_argument("--folder", type=Path, default=ROOT / "build" / "scoreboard", help="for measurements and logs")
-    made.add_argument(
-        "--keep",
-        choices=["none", "baselines", "all"],
-        default="none",
-        help="which measurements to use again: the baselines are gloo and NCCL alone; all continues a run",
-    )
-    made.add_argument("--patience", type=float, default=20, help="seconds without a step, after which a job hangs")
-    given = made.parse_args()
-    if not 0 < given.patience <= 3600:
-        made.error("--patience takes more than 0 and up to 3600 seconds")
+    given = parse_with_store(made, keep="none", patience=20)
     given.rows = list(dict.fromkeys(given.rows or (["ddp"] if given.quick else ROWS)))
     given.columns = given.columns or (["healthy"] if given.quick else list(COLUMNS))
     if (why := lacking(given.network == "verbs")) is not None:
