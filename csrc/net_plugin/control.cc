@@ -2,11 +2,10 @@
 
 #include <algorithm>
 #include <cerrno>
-#include <cstdlib>
 #include <set>
 
 #include "base/env.h"
-#include "drivers/nccl/plugin_library.h"
+#include "net_plugin/unserved.h"
 #include "ranks/peer_monitor.h"
 #include "transport/rail_map.h"
 
@@ -29,11 +28,6 @@ constexpr uint64_t kAnswerHoldsNs = 1'000'000'000;
 constexpr double kNoNeighbourSeconds = 3;
 constexpr double kNoAnswerSeconds = 127;
 
-double retry_setting(const char* name, double usual) {
-  const std::string given = nccl::setting_of_nccl(name);
-  return given.empty() ? usual : std::strtod(given.c_str(), nullptr);
-}
-
 // The hosts whose agents a connection of this process introduces. One for each is enough. For the watch thread.
 std::set<std::string>& introduced_hosts() {
   static auto& hosts = *new std::set<std::string>;
@@ -47,8 +41,8 @@ bool has_agent(const Peer& peer) { return peer.adapts && !peer.job.empty(); }
 
 // NCCL's tries, between which its pause grows linearly.
 double seconds_to_connect(int error) {
-  static const double retries = retry_setting("NCCL_SOCKET_RETRY_CNT", 34);
-  static const double first_pause = retry_setting("NCCL_SOCKET_RETRY_SLEEP_MSEC", 100) / 1e3;
+  static const auto retries = static_cast<double>(number_of_nccl("NCCL_SOCKET_RETRY_CNT", 34));
+  static const double first_pause = static_cast<double>(number_of_nccl("NCCL_SOCKET_RETRY_SLEEP_MSEC", 100)) / 1e3;
   const double one_try = error == 0 || error == ETIMEDOUT ? kNoAnswerSeconds
                          : error == EHOSTUNREACH          ? kNoNeighbourSeconds
                                                           : 0;

@@ -41,13 +41,6 @@ constexpr UnservedSetting kUnservedOverTcp[] = {
     {"NCCL_SOCKET_SNDBUF", 1, "fixed socket buffers"},
 };
 
-long number_of_nccl(const char* name, long otherwise) {
-  const std::string text = nccl::setting_of_nccl(name);
-  char* end = nullptr;
-  const long number = std::strtol(text.c_str(), &end, 0);
-  return end == text.c_str() ? otherwise : number;
-}
-
 std::string first_asked_for(std::span<const UnservedSetting> table) {
   for (const auto& [name, least, feature] : table) {
     if (nccl::setting_of_nccl(name).empty() || number_of_nccl(name, kAnyText) < least) continue;
@@ -94,6 +87,13 @@ std::string unserved_in_release(const Devices& devices, int release) {
 }
 
 }  // namespace
+
+long number_of_nccl(const char* name, long otherwise) {
+  const std::string text = nccl::setting_of_nccl(name);
+  char* end = nullptr;
+  const long number = std::strtol(text.c_str(), &end, 0);
+  return end == text.c_str() ? otherwise : number;
+}
 
 std::string unserved_by_ports(const Process& process) {
   for (const Attachment& nic : process.self.rdma.ports) {

@@ -15,6 +15,9 @@ std::string unserved_by_ports(const Process& process);
 // The same for one that is no reason to leave the job to NCCL. `release`: NCCL's.
 std::string minor_unserved_feature(const Process& process, const Devices& devices, int release);
 
+// A numeric setting as NCCL reads it.
+long number_of_nccl(const char* name, long otherwise);
+
 // One line for the whole job, from its first rank; or from each process, for what may differ between hosts. Neither
 // repeats a line.
 void warn_job_once(const std::string& line);
