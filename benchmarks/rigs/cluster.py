@@ -62,17 +62,22 @@ class Cluster:
             rate = parse_rate(rate) if isinstance(rate, str) else rate
             mtu = JUMBO_MTU if verbs else ETHERNET_MTU
             shape = Shape(hosts, ranks_per_host, rate, priorities=verbs, burst=BURST_BYTES, mtu=mtu)
-            self.bed = stack.enter_context(Testbed.of(shape))
-            if rate and rate <= SLOW:
-                self._fit_tcp(rate)
+            self.bed = self._open_bed(shape, stack)
             self.job = Job(self.bed, [], [], None)
             self._stack = stack.pop_all()
 
-    def _fit_tcp(self, rate: float) -> None:
-        segments = max(FEWEST_SEGMENTS, round(rate * WINDOW_SECONDS / SEGMENT_BITS))
-        command = [sys.executable, str(Path(__file__).with_name("slow_host.py")), str(segments)]
-        started = [self.bed.start(host, command) for host in range(self.bed.shape.hosts)]
-        assert [each.wait(60) for each in started] == [0] * len(started)
+    def _open_bed(self, shape: Shape, stack: contextlib.ExitStack) -> Testbed:
+        bed = stack.enter_context(Testbed.of(shape))
+        if shape.rate and shape.rate <= SLOW:
+            segments = max(FEWEST_SEGMENTS, round(shape.rate * WINDOW_SECONDS / SEGMENT_BITS))
+            command = [sys.executable, str(Path(__file__).with_name("slow_host.py")), str(segments)]
+            started = [bed.start(host, command) for host in range(shape.hosts)]
+            assert [each.wait(60) for each in started] == [0] * len(started)
+        return bed
+
+    def set_link(self, host: int, nic: int, up: bool) -> None:
+        """Takes a NIC's link down, or brings it up."""
+        self.bed.set_link(host, nic, up=up)
 
     def __enter__(self: T) -> T:
         return self

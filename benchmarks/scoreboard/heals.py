@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import subprocess
 import sys
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
@@ -71,7 +72,8 @@ def verdict_of(column: str, ours: Course | None, nccl: Course | None) -> Verdict
     return Verdict(healed is not None, back is not None, same_bits, ours.shares[ours.nic] < RELIEVED * healthy, words)
 
 
-def _tell(name: str, course: Course) -> None:
+def tell(name: str, course: Course) -> None:
+    """Prints the NIC's share and the seconds of each step."""
     print(f"{name}: NIC {course.nic} has {course.shares[course.nic]:.0%} in {course.seconds:.1f} s", file=sys.stderr)
     for column, episode in course.episodes.items():
         under, after = (
@@ -99,7 +101,7 @@ def measure_ours(store: Store, given: argparse.Namespace, log: Path) -> None:
     rows = {row: nccl for row in missing if (nccl := store.load(row, NCCL, Course))}
     for row, course in under_faults(rows, given.columns, store.setup, given.patience, log):
         store.save(row, OURS, course)
-        _tell(f"{log.stem}, {row}", course)
+        tell(f"{log.stem}, {row}", course)
 
 
 def measure_nccl(store: Store, given: argparse.Namespace, log: Path) -> None:
@@ -113,17 +115,14 @@ def measure_nccl(store: Store, given: argparse.Namespace, log: Path) -> None:
         store.save(row, NCCL, course)
 
 
-def show(stores: list[Store], given: argparse.Namespace, machine: dict[str, object]) -> int:
-    """Prints the chosen cells, and returns the exit status."""
-    cells = {
-        f"{store.setup.layout} {store.setup.network}, {row}, {column}": verdict_of(
-            column, store.load(row, OURS, Course), store.load(row, NCCL, Course)
-        )
-        for store, row, column in product(stores, given.rows, given.columns)
-    }
+def lines_of(cells: Mapping[str, Verdict | None]) -> list[list[str]]:
+    """Returns the rows below HEADERS."""
     blank = ["not measured", *[""] * (len(HEADERS) - 2)]
-    lines = [[name, *(cell.words if cell else blank)] for name, cell in cells.items()]
-    print(table(HEADERS, lines))
+    return [[name, *(cell.words if cell else blank)] for name, cell in cells.items()]
+
+
+def results_of(cells: Mapping[str, Verdict | None]) -> list[Result]:
+    """Counts the cells that fail, for each way to fail."""
     judged = [cell for cell in cells.values() if cell]
     counts = {
         "not measured": len(cells) - len(judged),
@@ -132,7 +131,20 @@ def show(stores: list[Store], given: argparse.Namespace, machine: dict[str, obje
         "not back": sum(not cell.back for cell in judged),
         "other bits than a healthy job on NCCL": sum(not cell.same_bits for cell in judged),
     }
-    results = [Result(f"{name}, of {len(cells)}", count, 0, "cells") for name, count in counts.items()]
+    return [Result(f"{name}, of {len(cells)}", count, 0, "cells") for name, count in counts.items()]
+
+
+def show(stores: list[Store], given: argparse.Namespace, machine: dict[str, object]) -> int:
+    """Prints the chosen cells, and returns the exit status."""
+    cells = {
+        f"{store.setup.layout} {store.setup.network}, {row}, {column}": verdict_of(
+            column, store.load(row, OURS, Course), store.load(row, NCCL, Course)
+        )
+        for store, row, column in product(stores, given.rows, given.columns)
+    }
+    lines, results = lines_of(cells), results_of(cells)
+    print(table(HEADERS, lines))
+    judged = [cell for cell in cells.values() if cell]
     for name, what in (("Theseus", OURS), ("NCCL alone", NCCL)):
         minutes = sum(store.minutes(given.rows, [what]) for store in stores)
         results.append(Result(f"time to measure {name}", minutes, None, "minutes"))

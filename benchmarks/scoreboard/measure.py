@@ -96,7 +96,7 @@ def advance(job: Training, program: Program, steps: int, patience: float, load: 
 
 def set_nic(job: Training, nic: int, fault: Fault) -> None:
     """Gives a NIC of HOST the speed and the link that the fault leaves it."""
-    job.bed.set_link(HOST, nic, up=not fault.link_down)
+    job.set_link(HOST, nic, up=not fault.link_down)
     job.bed.cap(HOST, nic, 1 if fault.link_down else fault.nic)
 
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -17,6 +18,7 @@ from benchmarks.harness import Result
 from benchmarks.healing.nic_caps import Cap, floor
 from benchmarks.healing.nic_job import JobError, NicJob, Run
 from benchmarks.healing.nic_variants import ADAPTED, known_variants
+from benchmarks.verbs.gpu_training import gpu_training
 from benchmarks.verbs.leveller_host import DSCP_OF_LEVEL, OWN_DSCP, SITE, leveller
 from benchmarks.verbs.plugin import plugin
 from benchmarks.verbs.rxe_bed import LinkState, RxeBed, make_topology
@@ -236,7 +238,7 @@ def training(quick: bool) -> Iterator[Result]:
 
 PARTS: dict[str, Callable[[bool], Iterator[Result]]] = {
     part.__name__: part for part in (bandwidth, healing, faults, marks, training)
-} | {"plugin": lambda quick: plugin(RATE, quick), "nccl": lambda quick: under_nccl(NCCL_RATE, quick)}
+} | {"plugin": partial(plugin, RATE), "nccl": partial(under_nccl, NCCL_RATE), "heals": partial(gpu_training, NCCL_RATE)}
 
 
 def main() -> int:

@@ -24,7 +24,7 @@ REPORT = "results.json"
 def measure(parts: list[str], quick: bool) -> list[Result]:
     """Boots the guest and runs the parts in it. Raises CalledProcessError."""
     command = [sys.executable, "-m", "benchmarks.verbs.guest", REPORT, "quick" if quick else "full", *parts]
-    guest = {"RXE_VM_CLOCK": "0", "RXE_VM_TIMEOUT": "3600", "RXE_VM_ENV": "PYTHONPATH"}
+    guest = {"RXE_VM_CLOCK": "0", "RXE_VM_TIMEOUT": "10800", "RXE_VM_MEMORY": "6G", "RXE_VM_ENV": "PYTHONPATH"}
     environment = {**os.environ, **guest, "PYTHONPATH": str(SCRIPTS.parents[1])}
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run([SCRIPTS / "rxe-vm", shlex.join(command)], cwd=folder, env=environment, check=True)
