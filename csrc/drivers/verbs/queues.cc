@@ -212,7 +212,7 @@ Status QueuePair::read(uint64_t id, const abi::Segment& into, uint64_t from, uin
   return post(request);
 }
 
-Status QueuePair::post(abi::SendRequest& request) {
+[[gnu::always_inline]] inline Status QueuePair::post(abi::SendRequest& request) {
   abi::SendRequest* refused = nullptr;
   const int error = pair_->context->post_send(pair_, &request, &refused);
   return error == 0 ? Status() : Status::from_errno("cannot post a work request", error);

@@ -8,6 +8,7 @@
 #include <optional>
 #include <vector>
 
+#include "base/os/inline_mutex.h"
 #include "net_plugin/end.h"
 #include "net_plugin/rdma/memory.h"
 #include "net_plugin/rdma/protocol.h"
@@ -61,7 +62,7 @@ class RdmaEnd : public End, public std::enable_shared_from_this<RdmaEnd> {
   Status staging_failure() const { return staging_ != nullptr ? staging_->failure() : staging_failure_; }
   void warn_of_staging() const;
 
-  std::mutex mutex_;
+  InlineMutex mutex_;
   Status status_;
   const std::shared_ptr<Registry> registry_;
   std::vector<RailPair> rails_;  // by path

@@ -66,7 +66,7 @@ Result<Request*> RdmaReceiver::post(std::span<const Buffer> buffers) {
   return &slots_[first % kSlots];
 }
 
-void RdmaReceiver::send_offers(uint32_t first, uint32_t count) {
+[[gnu::always_inline]] inline void RdmaReceiver::send_offers(uint32_t first, uint32_t count) {
   const uint32_t lane = write_table(offer_lane_, &table_->offers[first], count * uint32_t{sizeof(Offer)});
   for (uint32_t slot = first; slot < first + count; ++slot) {
     slots_[slot].offered_on = lane;
@@ -97,7 +97,7 @@ void RdmaReceiver::signal_offer(uint32_t slot) {
   signal(Signal::Offer, std::string(reinterpret_cast<const char*>(&table_->offers[slot]), sizeof(Offer)));
 }
 
-bool RdmaReceiver::is_complete(uint32_t first) const {
+inline bool RdmaReceiver::is_complete(uint32_t first) const {
   for (uint32_t index = 0; index < table_->offers[first].group; ++index) {
     if (!slots_[(first + index) % kSlots].complete) return false;
   }
