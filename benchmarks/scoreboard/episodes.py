@@ -18,6 +18,7 @@ RATE = 20e6
 FAULTS = ("half", "tenth", "down")
 LONGEST_RETURN = 30  # steps
 _HEALTHY_STEPS = 2  # after the first
+_LEAST_STEP_BYTES = 16 << 10
 _UNTIL_STOPPED = 10_000  # steps
 
 
@@ -75,6 +76,9 @@ class Driver:
         self._advance_healthy(1)
         old, self._load = self._job.bed.bytes()[HOST], Load()
         self._advance_healthy(steps)
+        sent = sum(now.sent - then.sent for then, now in zip(old, self._job.bed.bytes()[HOST], strict=True))
+        if sent < steps * _LEAST_STEP_BYTES:
+            raise JobError(f"{self._program.name} has sent {sent} bytes over the NICs, so its data took another way")
         return Course(self._job.steps(self._program), shares_since(self._job, old), self._last_seconds())
 
     def through(self, faults: Sequence[str], nccl: Course) -> Course:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import argparse
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
@@ -36,17 +36,30 @@ STEPS_OF_FAULT = 11  # as a rule, until the load is back
 SPARE_STEPS = 10  # of NCCL alone, so that a longer run can keep them
 HEADERS = ["", "healed after", "back after", "NCCL's bits", "share on NCCL", "allowed", "share"]
 HEADERS += ["healthy, s", "longest, s", "step, s", "limit"]
+SUMMARY_HEADERS = ["", "programs that pass", "steps until healed: median; most", "until back"]
 
 
 @dataclass(frozen=True)
 class Verdict:
     """Of one program under one fault. `words` stand below HEADERS."""
 
-    healed: bool
-    back: bool
+    healed_after: int | None  # steps
+    back_after: int | None
     same_bits: bool
     left_early: bool  # the load had moved before any fault
     words: list[str]
+
+    @property
+    def healed(self) -> bool:
+        return self.healed_after is not None
+
+    @property
+    def back(self) -> bool:
+        return self.back_after is not None
+
+    @property
+    def passes(self) -> bool:
+        return self.healed and self.back and self.same_bits and not self.left_early
 
 
 def verdict_of(column: str, ours: Course | None, nccl: Course | None) -> Verdict | None:
@@ -69,7 +82,7 @@ def verdict_of(column: str, ours: Course | None, nccl: Course | None) -> Verdict
         f"{median(times[-HEALED_STEPS:]):.2f}" if times else "-",
         "CPU" if ours.saturated > MOST_SATURATED else "",
     ]
-    return Verdict(healed is not None, back is not None, same_bits, ours.shares[ours.nic] < RELIEVED * healthy, words)
+    return Verdict(healed, back, same_bits, ours.shares[ours.nic] < RELIEVED * healthy, words)
 
 
 def tell(name: str, course: Course) -> None:
@@ -84,14 +97,11 @@ def tell(name: str, course: Course) -> None:
 
 
 def _is_open(ours: Course | None, nccl: Course | None, columns: list[str]) -> bool:
-    """A course that a failure has cut short is kept, so that a second try cannot hide the failure."""
+    """A course with a failure is kept, so that a second try cannot hide it."""
     if not ours or not nccl:
         return True
-    healthy = nccl.shares[ours.nic]
-    has_failed = any(
-        each.failure or steps_until_back(each.after.shares, healthy) is None for each in ours.episodes.values()
-    )
-    return not has_failed and not set(columns) <= set(ours.episodes)
+    verdicts = (verdict_of(column, ours, nccl) for column in ours.episodes)
+    return all(each and each.passes for each in verdicts) and not set(columns) <= set(ours.episodes)
 
 
 def measure_ours(store: Store, given: argparse.Namespace, log: Path) -> None:
@@ -134,22 +144,35 @@ def results_of(cells: Mapping[str, Verdict | None]) -> list[Result]:
     return [Result(f"{name}, of {len(cells)}", count, 0, "cells") for name, count in counts.items()]
 
 
+def summary_of(cells: Sequence[Verdict | None]) -> list[str]:
+    """Returns the entries below SUMMARY_HEADERS."""
+    judged = [cell for cell in cells if cell]
+    healed = [cell.healed_after for cell in judged if cell.healed_after is not None]
+    back = [cell.back_after for cell in judged if cell.back_after is not None]
+    steps = (f"{median(each):g}; {max(each)}" if each else "-" for each in (healed, back))
+    return [f"{sum(cell.passes for cell in judged)} of {len(cells)}", *steps]
+
+
 def show(stores: list[Store], given: argparse.Namespace, machine: dict[str, object]) -> int:
     """Prints the chosen cells, and returns the exit status."""
-    cells = {
-        f"{store.setup.layout} {store.setup.network}, {row}, {column}": verdict_of(
-            column, store.load(row, OURS, Course), store.load(row, NCCL, Course)
-        )
-        for store, row, column in product(stores, given.rows, given.columns)
-    }
+    cells: dict[str, Verdict | None] = {}
+    summary = []
+    for store, column in product(stores, given.columns):
+        name = f"{store.setup.layout} {store.setup.network}, {column}"
+        group = {
+            f"{name}, {row}": verdict_of(column, store.load(row, OURS, Course), store.load(row, NCCL, Course))
+            for row in given.rows
+        }
+        cells |= group
+        summary.append([name, *summary_of(list(group.values()))])
     lines, results = lines_of(cells), results_of(cells)
-    print(table(HEADERS, lines))
-    judged = [cell for cell in cells.values() if cell]
+    print(table(HEADERS, lines), table(SUMMARY_HEADERS, summary), sep="\n")
     for name, what in (("Theseus", OURS), ("NCCL alone", NCCL)):
         minutes = sum(store.minutes(given.rows, [what]) for store in stores)
         results.append(Result(f"time to measure {name}", minutes, None, "minutes"))
-    status = finish(given, machine, results, scoreboard=[HEADERS, *lines])
-    return status if len(judged) == len(cells) or any(not (cell.healed and cell.back) for cell in judged) else 2
+    status = finish(given, machine, results, scoreboard=[HEADERS, *lines], healed=[SUMMARY_HEADERS, *summary])
+    has_failed = status != 0 and any(cell and not cell.passes for cell in cells.values())
+    return status if has_failed or all(cells.values()) else 2
 
 
 def _arguments() -> argparse.Namespace:

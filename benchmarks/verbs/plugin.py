@@ -34,6 +34,9 @@ def slow_and_dead_rails(stream: TwoProcesses, bed: RxeBed, rate: float, seconds:
     bed.cap(1, 2, 0.1)
     name = f"plugin, a rail of four at a tenth (healthy: {100 * 8 * healthy / (4 * rate):.0f} % of the NICs' rate)"
     yield Result(name, 100 * throughput(stream, seconds) / healthy, 70, "% of healthy", at_least=True)
+    stream.wait_for(2 * STEPS * bed.shape.nics)  # no connection is more than STEPS ahead of another
+    name = "the same, once the writes that were queued at the fault have arrived"
+    yield Result(name, 100 * throughput(stream, seconds) / healthy, 70, "% of healthy", at_least=True)
     bed.cap(1, 2, 1.0)
     faults: tuple[LinkState, ...] = ("silent", "down")
     for rail, state in enumerate(faults):

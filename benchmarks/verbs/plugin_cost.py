@@ -105,7 +105,7 @@ def main() -> int:
     pairs = [(depth, stock - empty, ours - empty) for depth, (stock, ours, empty) in zip(DEPTHS, by_depth, strict=True)]
     print(table(["in flight", "NCCL's transport", "the plugin"], [[f"{each:.0f}" for each in row] for row in pairs]))
     results = [
-        Result(f"instructions, {depth} in flight", ours / stock, 1.5, "x NCCL's") for depth, stock, ours in pairs
+        Result(f"instructions, {depth} in flight", ours / stock, 1.2, "x NCCL's") for depth, stock, ours in pairs
     ]
     return finish(given, machine, results)
 

@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.harness import Result, describe, finish, in_words, parser
-from benchmarks.verbs.guest import PARTS, RATE
+from benchmarks.verbs.guest import NCCL_RATE, PARTS, RATE
 from benchmarks.verbs.rxe_bed import SCRIPTS
 
 REPORT = "results.json"
@@ -37,7 +37,8 @@ def main() -> int:
     made.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS), help="what to measure")
     given = made.parse_args()
     machine = describe()
-    print(f"{in_words(machine)}; emulated: Soft-RoCE, with NICs of {RATE / 1e6:.0f} Mbit/s", flush=True)
+    nics = f"NICs of {RATE / 1e6:.0f} Mbit/s, or of {NCCL_RATE / 1e6:.0f} under NCCL"
+    print(f"{in_words(machine)}; emulated: Soft-RoCE, with {nics}", flush=True)
     try:
         results = measure(given.parts, given.quick)
     except subprocess.CalledProcessError as error:

@@ -7,7 +7,8 @@ import pytest
 
 from benchmarks.rigs.steps import Program, Step
 from benchmarks.scoreboard.episodes import FAULTS, Course, Driver
-from benchmarks.scoreboard.heals import verdict_of
+from benchmarks.scoreboard.heals import summary_of, verdict_of
+from benchmarks.scoreboard.measure import JobError
 from theseus_py.testbed.shape import Traffic
 
 NCCL = Course([Step(number, 1 / number, 1) for number in range(1, 200)], [0.25] * 4)
@@ -31,7 +32,7 @@ class ScriptedJob:
         return NCCL.steps[: len(self.speeds)]
 
     def bytes(self):
-        return [[Traffic(each, each) for each in self.sent]] * 2
+        return [[Traffic(each * 2**20, each * 2**20) for each in self.sent]] * 2
 
     def set_link(self, host, nic, up):
         self.up = up
@@ -70,3 +71,16 @@ def test_every_step_needs_the_bits_of_nccl():
     assert verdict_of("half", course, replace(NCCL, steps=course.steps[:-1])) is None
     course.steps[-1] = replace(course.steps[-1], norm=1 + 2**-23)
     assert not verdict_of("half", course, NCCL).same_bits
+
+
+def test_a_job_whose_data_avoids_the_nics_is_refused():
+    job = ScriptedJob(lambda speeds: 1)
+    job.bytes = lambda: [[Traffic(0, 0)] * 4] * 2
+    with pytest.raises(JobError, match="another way"):
+        Driver(job, Program("ddp"), patience=60).through(FAULTS, NCCL)
+
+
+def test_the_summary_counts_failed_and_missing_cells():
+    loads = (lambda speeds: speeds[-3:][0], lambda speeds: speeds[-1], lambda speeds: 1)
+    cells = [verdict_of("tenth", course_of(load), NCCL) for load in loads]
+    assert summary_of([*cells, None]) == ["2 of 4", "1; 2", "0; 2"]
