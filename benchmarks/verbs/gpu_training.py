@@ -33,6 +33,7 @@ class _Training(Training):
 
     def _open_bed(self, shape: Shape, stack: contextlib.ExitStack) -> Testbed:
         self._rxe = RxeBed(replace(shape, nics=NICS))
+        self._rxe.send_acks_first()
         return cast(Testbed, self._rxe)
 
     def set_link(self, host: int, nic: int, up: bool) -> None:
@@ -56,16 +57,16 @@ class _Training(Training):
         return made | {"NCCL_SOCKET_IFNAME": "=lo", "GLOO_SOCKET_IFNAME": "lo"}
 
 
-def gpu_training(nic_rate: float, quick: bool) -> Iterator[Result]:
+class _OnSoftRoce(Setup):
+    def hosts_for(self, program: Program, rate: float | None) -> Training:
+        return _Training(gpus=1, rate=rate or _UNLIMITED)
+
+
+def gpu_training(quick: bool) -> Iterator[Result]:
     """The control is NCCL alone, on its own transport over the same devices."""
     if reason := lacking():
         raise JobError(f"heals: {reason}")
-
-    class OnSoftRoce(Setup):
-        def hosts_for(self, program: Program, rate: float | None) -> Training:
-            return _Training(gpus=1, rate=nic_rate if rate else _UNLIMITED)
-
-    faults, setup, log = ["tenth"] if quick else FAULTS, OnSoftRoce(), Path(os.devnull)
+    faults, setup, log = ["tenth"] if quick else FAULTS, _OnSoftRoce(), Path(os.devnull)
     try:
         nccl = dict(on_nccl({ROW: heals.SPARE_STEPS + heals.STEPS_OF_FAULT * len(faults)}, setup, log))
         [(_, ours)] = under_faults(nccl, faults, setup, _PATIENCE, log)

@@ -37,7 +37,7 @@ def main() -> int:
     made.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS), help="what to measure")
     given = made.parse_args()
     machine = describe()
-    nics = f"NICs of {RATE / 1e6:.0f} Mbit/s, or of {NCCL_RATE / 1e6:.0f} under NCCL"
+    nics = f"NICs of {RATE / 1e6:.0f} Mbit/s, or of {NCCL_RATE / 1e6:.0f} in the part nccl"
     print(f"{in_words(machine)}; emulated: Soft-RoCE, with {nics}", flush=True)
     try:
         results = measure(given.parts, given.quick)

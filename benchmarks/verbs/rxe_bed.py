@@ -18,6 +18,8 @@ ROCE_PORT = 4791
 PERFTEST_PORT = 18515
 # One drop in the sender's own queue ends a pair of Soft-RoCE, so the queue holds all that pairs may have in flight.
 _QUEUE = "burst 16kb limit 32mb"
+_CABLE_ENDS = (("tc -batch -", "h"), ("tc -n switch -batch -", "p"))
+_ACK = f"match ip protocol 17 0xff match ip dport {ROCE_PORT} 0xffff match u8 0x11 0xff at 28"  # by its opcode
 _job_numbers = itertools.count()
 
 LinkState = Literal["up", "down", "silent"]
@@ -102,11 +104,25 @@ class RxeBed:
 
     def _limit(self, fractions: Mapping[tuple[int, int], float]) -> None:
         assert self.shape.rate is not None
-        for command, end in (("tc -batch -", "h"), ("tc -n switch -batch -", "p")):
+        rate = self.shape.rate
+        for command, end in _CABLE_ENDS:
             lines = [
-                f"qdisc replace dev {end}{host}n{nic} root tbf rate {self.shape.rate * fraction:.0f}bit {_QUEUE}"
+                f"qdisc replace dev {end}{host}n{nic} root handle 1: tbf rate {rate * fraction:.0f}bit {_QUEUE}"
                 for (host, nic), fraction in fractions.items()
             ]
+            _batch(command, lines)
+
+    def send_acks_first(self) -> None:
+        """A NIC fetches data as its link has room. Soft-RoCE queues whole windows, and its ACKs behind them."""
+        for command, end in _CABLE_ENDS:
+            lines = []
+            for host, nic in itertools.product(range(self.shape.hosts), range(self.shape.nics)):
+                device = f"dev {end}{host}n{nic}"
+                lines += [
+                    f"qdisc replace {device} parent 1:1 handle 2: prio bands 2 priomap{' 1' * 16}",
+                    f"qdisc replace {device} parent 2:2 handle 3: bfifo limit 32mb",
+                    f"filter add {device} parent 2: protocol ip u32 {_ACK} flowid 2:1",
+                ]
             _batch(command, lines)
 
     def set_link(self, host: int, nic: int, state: LinkState) -> None:
