@@ -36,7 +36,7 @@ STEPS_OF_FAULT = 11  # as a rule, until the load is back
 SPARE_STEPS = 10  # of NCCL alone, so that a longer run can keep them
 HEADERS = ["", "healed after", "back after", "NCCL's bits", "share on NCCL", "allowed", "share"]
 HEADERS += ["healthy, s", "longest, s", "step, s", "limit"]
-SUMMARY_HEADERS = ["", "programs that pass", "steps until healed: median; most", "until back"]
+SUMMARY_HEADERS = ["", "programs that pass", "their steps until healed: median; most", "until back"]
 
 
 @dataclass(frozen=True)
@@ -146,11 +146,9 @@ def results_of(cells: Mapping[str, Verdict | None]) -> list[Result]:
 
 def summary_of(cells: Sequence[Verdict | None]) -> list[str]:
     """Returns the entries below SUMMARY_HEADERS."""
-    judged = [cell for cell in cells if cell]
-    healed = [cell.healed_after for cell in judged if cell.healed_after is not None]
-    back = [cell.back_after for cell in judged if cell.back_after is not None]
-    steps = (f"{median(each):g}; {max(each)}" if each else "-" for each in (healed, back))
-    return [f"{sum(cell.passes for cell in judged)} of {len(cells)}", *steps]
+    passed = [(cell.healed_after or 0, cell.back_after or 0) for cell in cells if cell and cell.passes]
+    steps = [f"{median(each):g}; {max(each)}" for each in zip(*passed, strict=True)]
+    return [f"{len(passed)} of {len(cells)}", *(steps or ["-", "-"])]
 
 
 def show(stores: list[Store], given: argparse.Namespace, machine: dict[str, object]) -> int:

@@ -101,3 +101,9 @@ def test_a_cancelled_job_leaves_a_report_that_names_its_slow_nic(slurm):
     summary = slurm.output(job).partition("CANCELLED")[2]
     assert re.search(rf"[Rr]epair.*(host1.*{nic}|{nic}.*host1)", summary, re.DOTALL), slurm.output(job)
     assert (nodes.folder / f"theseus-{job}.html").exists()
+
+    drained = slurm.run("theseus", "history", "--exclude", nodes.folder / f"theseus-{job}").strip()
+    assert drained == "host1"
+    for excluded, shown in ((drained, drained), ("", "(null)")):
+        held = slurm.run("sbatch", "--parsable", "--hold", f"--exclude={excluded}", "--wrap=true").strip()
+        assert f"ExcNodeList={shown}" in slurm.run("scontrol", "show", "job", held)

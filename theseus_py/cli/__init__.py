@@ -17,6 +17,7 @@ from theseus_py.cli import (
     diagnose,
     env,
     explain,
+    history,
     info,
     perf,
     report,
@@ -36,7 +37,7 @@ app = new_app(
 )
 _FIRST = (run, status, diagnose, report, perf)
 _OTHERS = "More commands"
-for command in (*_FIRST, demo, check, sched, anytime, attr, top, agent, testbed, topo, info, env, explain):
+for command in (*_FIRST, demo, check, sched, anytime, attr, top, history, agent, testbed, topo, info, env, explain):
     command.register(app)
 for single in app.registered_commands[len(_FIRST) :]:
     single.rich_help_panel = _OTHERS

@@ -67,9 +67,10 @@ def chart_of(summary: Summary) -> Html:
     events = summary.record.events
     kinds = [kind for kind in KINDS if any(event.what == kind for event in events)]
     merged = bool(np.any(bins.longest > 1.05 * bins.mean))
+    levels = [number * tick for number in range(round(axes.top / tick) + 1)] if len(bins.mean) else []
     parts = [
         _slow_times(summary, axes),
-        *(_levels(axes, tick) if len(bins.mean) else [_no_steps()]),
+        *([tag("path.rule", d=f"M{_LEFT} {axes.y(each):.1f}H{_RIGHT}") for each in levels] or [_no_steps()]),
         *_time_axis(axes),
         *([_line("longest", axes, bins.begin, bins.end, bins.longest)] if merged else []),
         _without_healing(estimated, axes),
@@ -87,7 +88,8 @@ def chart_of(summary: Summary) -> Html:
         legend.append(tag("span", f"cut off at {format_duration(axes.top)}"))
     box = f"0 0 {_WIDTH} {_LANES + _LANE * len(kinds) - 6}"
     picture = tag("svg", *parts, viewBox=box, role="img", aria_label="Step time over the run, and the events")
-    return join([tag("div.legend", *legend), tag("div.chart", picture)])
+    plot = tag("div.plot", tag("div.chart", picture), tag("div.labels", _labels(axes, levels, kinds, box)))
+    return join([tag("div.legend", *legend), plot])
 
 
 def _bins(pace: Pace, begin: float, seconds: float) -> _Bins:
@@ -174,11 +176,11 @@ def _no_steps() -> Html:
     return tag("text.middle", "No step was measured.", x=(_LEFT + _RIGHT) / 2, y=(_TOP + _BOTTOM) / 2)
 
 
-def _levels(axes: _Axes, tick: float) -> Iterator[Html]:
-    for number in range(round(axes.top / tick) + 1):
-        y = axes.y(number * tick)
-        yield tag("path.rule", d=f"M{_LEFT} {y:.1f}H{_RIGHT}")
-        yield tag("text.right", format_duration(number * tick) if number else "0", x=_LEFT - 8, y=y + 4)
+def _labels(axes: _Axes, levels: Sequence[float], kinds: Sequence[str], box: str) -> Html:
+    """They lie over the chart, and so stay in view where it scrolls."""
+    rows = [(format_duration(level) if level else "0", axes.y(level)) for level in levels]
+    rows += [(kind, _LANES + number * _LANE) for number, kind in enumerate(kinds)]
+    return tag("svg", *(tag("text.right", text, x=_LEFT - 8, y=y + 4) for text, y in rows), viewBox=box)
 
 
 def _time_axis(axes: _Axes) -> Iterator[Html]:
@@ -196,7 +198,6 @@ def _time_axis(axes: _Axes) -> Iterator[Html]:
 def _lane(kind: str, number: int, events: Sequence[Event], axes: _Axes) -> Iterator[Html]:
     y = _LANES + number * _LANE
     yield tag("path.rule", d=f"M{_LEFT} {y}H{_RIGHT}")
-    yield tag("text.right", kind, x=_LEFT - 8, y=y + 4)
     marks: dict[int, list[Event]] = defaultdict(list)
     for event in events:
         if event.what == kind:

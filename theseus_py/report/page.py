@@ -65,8 +65,8 @@ def _main(summary: Summary) -> Html:
         *([_section("What to repair", _repairs(summary))] if summary.repairs else []),
         _section("Step time" if summary.pace.counts_steps else "Time to send 1 GB from each host", chart_of(summary)),
         tag("div.pair", hosts, waits) if beside else join([hosts, waits]),
-        _section("Schedules and libraries, as last used", _schedules(record.schedules)),
         _section("Events", _events(summary)),
+        _section("Schedules and libraries, as last used", _schedules(record.schedules)),
         tag(
             "footer",
             tag("p", tag("b", "How the time saved is estimated. "), METHOD),
@@ -88,7 +88,7 @@ def _figures(summary: Summary) -> Html:
     step = ("not known", "the record counts no steps")
     if usual is not None and pace.counts_steps:
         step = (format_duration(usual.seconds), f"over {summary.steps:,} steps")
-    urgent = sum(repair.urgent for repair in summary.repairs)
+    urgent = sum(summary.is_slow(faults[-1]) for faults in summary.by_nic.values())
     slow = sum(span.end - span.begin for period in summary.periods for span in period.spans)
     share = f"{words.percent(slow / summary.seconds)} of the run" if slow else "none was found"
     recovered = sum(faults[-1].restored for faults in summary.by_nic.values())

@@ -16,7 +16,7 @@ import msgspec
 from theseus_common.files import decode_text, naming, unicode_encoding
 from theseus_py.record import VERSION, AnyLine, End, Event, Header, Host, Hosts, Sample, Schedule, Schedules
 
-__all__ = ["Reader", "Record", "newest_record", "read"]
+__all__ = ["Reader", "Record", "job_of", "newest_record", "read", "written"]
 
 _CHUNK_BYTES = 1 << 20
 _LONGEST_LINE = 16 << 20  # characters; the hosts of the largest job need a tenth of it
@@ -212,8 +212,8 @@ def read(file: Path) -> Record:
 def newest_record(folder: Path, job: str = "") -> Path:
     """Returns the record in `folder` that was written last, of `job` or of any. Raises ValueError if there is none."""
     jobs = []
-    for file in sorted(folder.glob("*.jsonl"), key=_written, reverse=True):
-        name = _job_of(file)
+    for file in sorted(folder.glob("*.jsonl"), key=written, reverse=True):
+        name = job_of(file)
         if name is not None and job in ("", name):
             return file
         jobs += [] if name is None else [name]
@@ -227,8 +227,8 @@ class _Named(msgspec.Struct):
     job: str
 
 
-def _job_of(file: Path) -> str | None:
-    """Also of a newer version's record: passing it over would report an older job instead."""
+def job_of(file: Path) -> str | None:
+    """Returns the job's name, also of a newer version's record: passing that over would report an older job."""
     try:
         with file.open("rb") as stream:
             return msgspec.json.decode(stream.readline(1 << 16), type=_Named).job
@@ -236,7 +236,8 @@ def _job_of(file: Path) -> str | None:
         return None
 
 
-def _written(file: Path) -> float:
+def written(file: Path) -> float:
+    """Returns the Unix time of a file's last change."""
     try:
         return file.stat().st_mtime
     except OSError:  # an agent has removed it meanwhile

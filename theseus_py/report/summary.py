@@ -11,6 +11,7 @@ from theseus_common.units import format_duration
 from theseus_py.record import Event
 from theseus_py.report import words
 from theseus_py.report.faults import Fault, faults_of
+from theseus_py.report.history import History
 from theseus_py.report.pace import Pace
 from theseus_py.report.reader import Record
 from theseus_py.report.saving import estimate
@@ -31,10 +32,13 @@ class Repair:
 
 
 class Summary:
-    """Everything that the report says. `waited_for` has rank, host and seconds, the longest first."""
+    """Everything that the report says. `waited_for` has rank, host and seconds, the longest first.
 
-    def __init__(self, record: Record) -> None:
-        self.record = record
+    `history` is that of the job's earlier runs.
+    """
+
+    def __init__(self, record: Record, history: History | None = None) -> None:
+        self.record, self._history = record, history or History([])
         self.pace = Pace(record)
         self.faults, self.periods = faults_of(record)
         self.saving = estimate(self.periods, self.pace, record.hosts)
@@ -42,7 +46,11 @@ class Summary:
         self.by_nic: dict[tuple[str, str], list[Fault]] = defaultdict(list)
         for fault in self.faults:
             self.by_nic[fault.host, fault.nic].append(fault)
-        self.repairs = self._nic_repairs() + _other_repairs(record.events)
+        earlier = [
+            Repair(each.subject, f"in an earlier run, {each.text}", each.drain) for each in self._history.findings
+        ]
+        repairs = self._nic_repairs() + _other_repairs(record.events) + earlier
+        self.repairs = sorted(repairs, key=lambda each: not each.urgent)
         waits = ((rank, host, seconds) for (rank, host), seconds in record.waited_for.items() if seconds > 0)
         self.waited_for = sorted(waits, key=lambda each: -each[2])
 
@@ -101,6 +109,8 @@ class Summary:
             said += f", and {kinds['joined']:,} came back." if kinds["joined"] else "."
         if kinds["warning"]:
             said += f" There {'was' if kinds['warning'] == 1 else 'were'} {words.count(kinds['warning'], 'warning')}."
+        if hosts := self._history.hosts_to_drain:
+            said += f" Earlier runs of this job found {words.count(len(hosts), 'host')} to drain."
         if unread := sum(count for _, count in self.record.left_out.values()):
             said += f" This leaves out {words.count(unread, 'line')} of the record."
         return said
@@ -146,7 +156,10 @@ class Summary:
             notes.append(f"The recording agent restarted {times}; events may be missing there.")
         if record.reruns:
             notes.append(f"The record holds {len(record.reruns) + 1:,} runs of this job, and the report covers all.")
-        return notes
+        if self._history.runs:
+            earlier = words.count(len(self._history.runs), "earlier run")
+            notes.append(f"The repairs include those of {earlier} of this job; see also 'theseus history'.")
+        return notes + [f"Of earlier runs, {problem}." for problem in self._history.problems]
 
     def _nic_repairs(self) -> list[Repair]:
         def weight(faults: list[Fault]) -> tuple[bool, float]:
@@ -156,8 +169,7 @@ class Summary:
 
     def _nic_repair(self, faults: list[Fault]) -> Repair:
         last, total = faults[-1], format_duration(sum(fault.end - fault.begin for fault in faults))
-        level = "slow" if last.health is None else f"at {words.percent(last.health)} of its speed"
-        level = "dead" if last.health == 0 else level
+        level = words.level(last.health)
         since, times = words.moment(last.begin), f"slow {len(faults):,} times, for {total} in all"
         if self.is_slow(last):
             finding = f"{level} since {since}" + (f"; {times}" if len(faults) > 1 else "")
@@ -215,7 +227,7 @@ def _other_repairs(events: list[Event]) -> list[Repair]:
         if (new := successors.get(last)) is not None:
             place = "" if new.host == host else f" on {words.name(new.host)}"
             said = f"rank {last.rank} died, and came back{place} after {format_duration(new.time - last.time)}"
-        when = (f"{len(found):,} such events, the last at " if len(found) > 1 else "") + words.moment(last.time)
+        when = words.occasions(len(found), last.time)
         subject = words.name(host) or ("The network" if what == "network" else "The job")
         repairs.append(Repair(subject, f"{said} ({when})", urgent=False))
     return repairs

@@ -1,4 +1,4 @@
-"""The report as a few lines for a terminal."""
+"""The report and the history as a few lines for a terminal."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ from rich.text import Text
 from theseus_common.console import printable, styled
 from theseus_common.units import format_duration
 from theseus_py.report import words
+from theseus_py.report.history import History
 from theseus_py.report.summary import Summary
 
-__all__ = ["text_of"]
+__all__ = ["history_text", "text_of"]
 
 _REPAIRS = 5
 _RANKS = 3
@@ -22,7 +23,7 @@ def text_of(summary: Summary) -> list[Text]:
     record, lines = summary.record, []
 
     def add(label: str, text: str, style: str = "bold") -> None:
-        lines.append(styled((f"{label:<12}", style), printable(text)))
+        lines.append(_labelled(label, text, style))
 
     lines.append(styled((printable(summary.headline()), "bold")))
     add("Job", f"{words.name(record.job)}: {'; '.join(summary.facts())}")
@@ -51,3 +52,17 @@ def text_of(summary: Summary) -> list[Text]:
     for note in summary.notes():
         add("Note", note, "yellow")
     return lines
+
+
+def history_text(history: History) -> list[Text]:
+    """Returns the lines, what is to be drained first."""
+    hosts, runs = len(history.hosts_to_drain), words.count(len(history.runs), "run")
+    lines = [styled((f"{words.count(hosts, 'host') if hosts else 'No host'} to drain, after {runs}.", "bold"))]
+    for each in history.findings:
+        label, style = ("Drain", "bold red") if each.drain else ("Check", "bold yellow")
+        lines.append(_labelled(label, f"{each.subject}: {each.text}", style))
+    return lines
+
+
+def _labelled(label: str, text: str, style: str) -> Text:
+    return styled((f"{label:<12}", style), printable(text))

@@ -7,7 +7,7 @@ import time
 
 from theseus_common.units import format_rate
 
-__all__ = ["count", "moment", "name", "percent", "said", "speed"]
+__all__ = ["count", "level", "moment", "name", "occasions", "percent", "said", "speed"]
 
 _DATED = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC: (healed: )?")
 
@@ -40,3 +40,13 @@ def percent(fraction: float) -> str:
 def speed(bytes_a_second: float) -> str:
     """In bits, as NICs are sold."""
     return format_rate(float(f"{8 * bytes_a_second:.3g}"))
+
+
+def level(health: float | None) -> str:
+    """How slow a NIC is."""
+    return "slow" if health is None else "dead" if health == 0 else f"at {percent(health)} of its speed"
+
+
+def occasions(number: int, last: float) -> str:
+    """When something happened, and how often if more than once."""
+    return (f"{number:,} such events, the last at " if number > 1 else "") + moment(last)

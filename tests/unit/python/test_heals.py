@@ -83,4 +83,4 @@ def test_a_job_whose_data_avoids_the_nics_is_refused():
 def test_the_summary_counts_failed_and_missing_cells():
     loads = (lambda speeds: speeds[-3:][0], lambda speeds: speeds[-1], lambda speeds: 1)
     cells = [verdict_of("tenth", course_of(load), NCCL) for load in loads]
-    assert summary_of([*cells, None]) == ["2 of 4", "1; 2", "0; 2"]
+    assert summary_of([*cells, None]) == ["2 of 4", "1; 2", "1; 2"]

@@ -66,6 +66,20 @@ def test_counting_whole_steps_draws_no_jumps(browser: Browser, tmp_path: Path) -
     assert each(browser, "path.measured", "e.getBBox().height")[0] > 100
 
 
+def test_on_a_phone_findings_get_the_whole_width_and_the_chart_opens_on_its_end(browser, tmp_path):
+    browser.resize(390, 800)
+    try:
+        show(browser, tmp_path, whole())
+        assert not any(each(browser, "html, section", "e.scrollWidth > e.clientWidth"))
+        for table in (".repairs", ".events"):
+            assert min(each(browser, f"{table} td:last-child", "e.offsetWidth / e.closest(`table`).offsetWidth")) > 0.95
+        frame, picture = each(browser, ".chart, .chart svg", "e.getBoundingClientRect().toJSON()")
+        assert picture["left"] < frame["left"] and picture["right"] == pytest.approx(frame["right"], abs=1)
+        assert min(each(browser, ".labels text", "e.getBoundingClientRect().left")) >= frame["left"]
+    finally:
+        browser.resize(1240, 900)
+
+
 def test_names_stay_text(browser: Browser, tmp_path: Path) -> None:
     name = "\"'></title></svg><i id=x>&amp;"
     show(browser, tmp_path, whole(name, name, name))

@@ -1,0 +1,49 @@
+"""The report and the history as JSON, for programs. docs/guides/report.md has the fields. Pure."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from theseus_py.report.history import History
+from theseus_py.report.summary import Summary
+
+__all__ = ["VERSION", "history_data", "report_data"]
+
+VERSION = 1
+
+
+def report_data(summary: Summary) -> dict[str, Any]:
+    """Unlike on the page, no list is cut short. What is not known is None."""
+    record, saving = summary.record, summary.saving
+    usual = summary.usual if summary.pace.counts_steps else None
+    saved = {"seconds": saving.seconds, "at_least": saving.at_least, "unmeasured_faults": saving.unknown}
+    return {
+        "version": VERSION,
+        "job": record.job,
+        "headline": summary.headline(),
+        "begin": record.begin,
+        "end": record.end,
+        "ended": record.ended,
+        "repairs": msgspec.to_builtins(summary.repairs),
+        "faults": msgspec.to_builtins(summary.faults),
+        "steps": {"count": summary.steps, "seconds": usual.seconds, "estimated": True} if usual else None,
+        "time_saved": saved if saving.counted else None,
+        "waited_for": [{"rank": rank, "host": host, "seconds": seconds} for rank, host, seconds in summary.waited_for],
+        "hosts": msgspec.to_builtins(list(record.hosts.values())),
+        "schedules": msgspec.to_builtins(record.schedules),
+        "events": msgspec.to_builtins(sorted(record.events, key=lambda event: event.time)),
+        "notes": summary.notes(),
+    }
+
+
+def history_data(history: History) -> dict[str, Any]:
+    """Unlike for Slurm, `drain` also has the hosts whose names are no node's."""
+    return {
+        "version": VERSION,
+        "drain": history.hosts_to_drain,
+        "findings": msgspec.to_builtins(history.findings),
+        "runs": [{"job": run.job, "begin": run.begin, "end": run.end} for run in history.runs],
+        "notes": list(history.problems),
+    }

@@ -1,0 +1,120 @@
+"""What many runs say about each host and NIC, and which hosts to drain. Pure.
+
+A run without a finding clears no NIC, since its record does not show whether that NIC was loaded and watched.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from theseus_py.record import Event
+from theseus_py.report import words
+from theseus_py.report.faults import Fault, faults_of
+from theseus_py.report.reader import Record
+
+__all__ = ["Finding", "History", "Run", "node_name"]
+
+# A NIC that recovers by itself is drained after so many faults in its host's last runs.
+_REPEATED_FAULTS, _RECENT_RUNS = 3, 5
+_HOST_NAME = re.compile(r"(?![0-9.]+$)([A-Za-z0-9][A-Za-z0-9_-]*)(\.[A-Za-z0-9_-]+)*")
+
+
+@dataclass(frozen=True)
+class Run:
+    """What a history needs of a record. `incidents` are the events that name a host, but no NIC."""
+
+    job: str
+    begin: float
+    end: float
+    hosts: frozenset[str]
+    faults: Sequence[Fault]
+    incidents: Sequence[Event]
+
+    @classmethod
+    def of(cls, record: Record) -> Run:
+        hosts = frozenset(map(_short, record.hosts))
+        incidents = [each for each in record.events if each.what in ("network", "lost") and each.host and not each.nic]
+        return cls(record.job, record.begin, record.end, hosts, faults_of(record)[0], incidents)
+
+
+@dataclass(frozen=True)
+class Finding:
+    """Of one NIC, or of its host if `nic` is empty. `last_seen` is a Unix time."""
+
+    host: str
+    nic: str
+    drain: bool
+    times: int
+    last_seen: float
+    text: str
+
+    @property
+    def subject(self) -> str:
+        return f"NIC {words.name(self.nic)} of {words.name(self.host)}" if self.nic else words.name(self.host)
+
+
+class History:
+    """`findings` has those to drain first, and then the newest. `problems` says what was not taken into account.
+
+    repaired: by host, the Unix time before which its faults no longer count
+    """
+
+    def __init__(
+        self, runs: Iterable[Run], problems: Sequence[str] = (), repaired: Mapping[str, float] | None = None
+    ) -> None:
+        self.runs = sorted(runs, key=lambda run: run.end)
+        since = {_short(host): time for host, time in (repaired or {}).items()}
+        unknown = (host for host in since if not any(host in run.hosts for run in self.runs))
+        self.problems = [*problems, *(f"no record has the repaired host {host!r}" for host in unknown)]
+        faults: defaultdict[tuple[str, str], dict[float, tuple[Fault, Run]]] = defaultdict(dict)
+        incidents: defaultdict[tuple[str, str], set[Event]] = defaultdict(set)
+        # By their times, so that a copy that was taken for another run counts nothing twice.
+        for run in self.runs:
+            for fault in run.faults:
+                if fault.end > since.get(host := _short(fault.host), 0):
+                    faults[host, fault.nic][fault.begin] = fault, run
+            for event in run.incidents:
+                if event.time > since.get(host := _short(event.host), 0):
+                    incidents[host, event.what].add(event)
+        found = [*(self._of_nic(list(each.values())) for each in faults.values()), *map(_of_host, incidents.values())]
+        self.findings = sorted(found, key=lambda each: (not each.drain, -each.last_seen))
+
+    @property
+    def hosts_to_drain(self) -> list[str]:
+        return sorted({each.host for each in self.findings if each.drain})
+
+    def _of_nic(self, faults: Sequence[tuple[Fault, Run]]) -> Finding:
+        last, its_run = max(faults, key=lambda each: each[0].end)
+        host, faulty = _short(last.host), {id(run) for _, run in faults}
+        used = [run for run in self.runs if id(run) in faulty or host in run.hosts]
+        clean = sum(run.begin >= last.end and run is not its_run for run in used)
+        recent = {id(run) for run in used[-_RECENT_RUNS:]}
+        repeats = sum(fault.restored and id(run) in recent for fault, run in faults)
+        text = f"{words.level(last.health)} from {words.moment(last.begin)} "
+        text += "until it recovered, in" if last.restored else "to the end of the record of"
+        text += f" job {words.name(its_run.job)}"
+        if len(faults) > 1:
+            text += f"; slow {len(faults):,} times in {words.count(len(faulty), 'run')}"
+        if clean:
+            text += f"; not found slow in {words.count(clean, 'later run')} on that host"
+        drain = not last.restored or repeats >= _REPEATED_FAULTS
+        return Finding(host, last.nic, drain, len(faults), last.end, text)
+
+
+def _of_host(events: set[Event]) -> Finding:
+    """A program can cause these too, so they drain nothing."""
+    last = max(events, key=lambda event: event.time)
+    text = f"{words.said(last.text)} ({words.occasions(len(events), last.time)})"
+    return Finding(_short(last.host), "", False, len(events), last.time, text)
+
+
+def node_name(host: str) -> str | None:
+    """Returns a host's name without its domain, as Slurm has it by default; None for an address or any other text."""
+    return found[1] if (found := _HOST_NAME.fullmatch(host)) else None
+
+
+def _short(host: str) -> str:
+    return node_name(host) or host
