@@ -237,8 +237,11 @@ def training(quick: bool) -> Iterator[Result]:
 
 
 PARTS: dict[str, Callable[[bool], Iterator[Result]]] = {
-    part.__name__: part for part in (bandwidth, healing, faults, marks, training)
-} | {"plugin": partial(plugin, RATE), "nccl": partial(under_nccl, NCCL_RATE), "heals": gpu_training}
+    **{part.__name__: part for part in (bandwidth, healing, faults, marks, training)},
+    "plugin": partial(plugin, RATE),
+    "nccl": partial(under_nccl, NCCL_RATE),
+    "heals": gpu_training,
+}
 
 
 def main() -> int:
