@@ -104,6 +104,6 @@ def test_a_cancelled_job_leaves_a_report_that_names_its_slow_nic(slurm):
 
     drained = slurm.run("theseus", "history", "--exclude", nodes.folder / f"theseus-{job}").strip()
     assert drained == "host1"
-    for excluded, shown in ((drained, drained), ("", "(null)")):
+    for excluded in (drained, ""):
         held = slurm.run("sbatch", "--parsable", "--hold", f"--exclude={excluded}", "--wrap=true").strip()
-        assert f"ExcNodeList={shown}" in slurm.run("scontrol", "show", "job", held)
+        assert re.search(r"ExcNodeList=(\w*)", slurm.run("scontrol", "show", "job", held))[1] == excluded
