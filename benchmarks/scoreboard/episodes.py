@@ -10,7 +10,7 @@ from pathlib import Path
 from benchmarks.rigs.steps import Program, Step
 from benchmarks.rigs.training import Training, script_of
 from benchmarks.scoreboard.board import COLUMNS, ROWS, STACKS, Setup
-from benchmarks.scoreboard.judge import RELIEVED, Fault, healed_share, steps_until_back, steps_until_relieved
+from benchmarks.scoreboard.judge import Fault, healed_share, steps_until_back, steps_until_relieved
 from benchmarks.scoreboard.measure import HOST, START_SECONDS, JobError, Load, advance, set_nic, shares_since, used_nic
 
 # In bits per second. With eight ranks on a few cores, faster NICs wait for the emulator, and a half slows nothing.
@@ -55,10 +55,6 @@ class Course:
     episodes: dict[str, Episode] = field(default_factory=dict)
     saturated: float = 0.0
 
-    def has_left_early(self, nccl: Course) -> bool:
-        """Whether the load had moved before any fault."""
-        return self.shares[self.nic] < RELIEVED * nccl.shares[self.nic]
-
 
 class Driver:
     """Follows one program of a job, from its start."""
@@ -85,14 +81,10 @@ class Driver:
             raise JobError(f"{self._program.name} has sent {sent} bytes over the NICs, so its data took another way")
         return Course(self._job.steps(self._program), shares_since(self._job, old), self._last_seconds())
 
-    def through(self, faults: Sequence[str], nccl: Course, after_faults: bool = False) -> Course:
-        """Ends early if the load does not come back, which would hide the next fault. Raises JobError.
-
-        after_faults: of an earlier program, from which connections that it hardly used may not have recovered
-        """
+    def through(self, faults: Sequence[str], nccl: Course) -> Course:
+        """Ends early if the load does not come back, which would hide the next fault. Raises JobError."""
         course = self.healthy(_HEALTHY_STEPS)
         course.nic = used_nic(nccl.shares)
-        self.is_sound = not (after_faults and course.has_left_early(nccl))
         for column in faults:
             if self.is_sound:
                 course.episodes[column] = self._episode(column, course.nic, nccl.shares)
@@ -150,10 +142,7 @@ def under_faults(
         with _job_of(list(left), "theseus", setup, log) as (job, programs):
             for program in programs:
                 driver = Driver(job, program, patience)
-                course = driver.through(faults, left[program.name], after_faults=program is not programs[0])
-                if course.episodes:  # otherwise it is the first of the next job
-                    del left[program.name]
-                    yield program.name, course
+                yield program.name, driver.through(faults, left.pop(program.name))
                 if not driver.is_sound:
                     break
                 job.stop(program)

@@ -23,6 +23,7 @@ from benchmarks.scoreboard.jobs import Store, parse_with_store
 from benchmarks.scoreboard.judge import (
     HEALED_STEPS,
     MOST_SATURATED,
+    RELIEVED,
     healed_share,
     steps_until_back,
     steps_until_relieved,
@@ -81,7 +82,7 @@ def verdict_of(column: str, ours: Course | None, nccl: Course | None) -> Verdict
         f"{median(times[-HEALED_STEPS:]):.2f}" if times else "-",
         "CPU" if ours.saturated > MOST_SATURATED else "",
     ]
-    return Verdict(healed, back, same_bits, ours.has_left_early(nccl), words)
+    return Verdict(healed, back, same_bits, ours.shares[ours.nic] < RELIEVED * healthy, words)
 
 
 def tell(name: str, course: Course) -> None:

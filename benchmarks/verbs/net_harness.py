@@ -329,8 +329,7 @@ class TwoProcesses:
     def wait_for(self, messages: int) -> None:
         """Returns when so many more have been received. Raises ChildProcessError if an end has failed."""
         wanted = self.received + messages * STEP_BYTES
-        while (before := self.received) < wanted and self.running():
-            until(lambda: self.received > before or not self.running() or None, 120)
+        until(lambda: self.received >= wanted or not self.running() or None, 120)
         if not self.running():
             for process in (self.sender, self.receiver):  # the later one may know the cause
                 with suppress(subprocess.TimeoutExpired):

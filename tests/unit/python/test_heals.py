@@ -84,12 +84,3 @@ def test_the_summary_counts_failed_and_missing_cells():
     loads = (lambda speeds: speeds[-3:][0], lambda speeds: speeds[-1], lambda speeds: 1)
     cells = [verdict_of("tenth", course_of(load), NCCL) for load in loads]
     assert summary_of([*cells, None]) == ["2 of 4", "1; 2", "1; 2"]
-
-
-def test_a_detour_before_any_fault_counts_unless_it_may_be_inherited():
-    def load(speeds):
-        return 0.5 if len(speeds) < 4 else speeds[-1]
-
-    assert verdict_of("half", course_of(load), NCCL).left_early
-    driver = Driver(ScriptedJob(load), Program("ddp"), patience=60)
-    assert not driver.through(FAULTS, NCCL, after_faults=True).episodes and not driver.is_sound
