@@ -83,7 +83,9 @@ def test_ranks_with_different_adapters_say_so_and_a_restart_in_the_same_store_wo
 os.environ["THESEUS_TORCH_ADAPTER"] = os.environ["ADAPTERS"].split()[rank]
 time.sleep(rank == 0)  # rank 1 looks into the store first
 try:
-    print(dist.ProcessGroupGloo(store, rank, size, timedelta(seconds=float(os.environ["LIMIT"]))).name())
+    # The group must live on: gloo fails a rank that is still connecting when its peer's group closes.
+    group = dist.ProcessGroupGloo(store, rank, size, timedelta(seconds=float(os.environ["LIMIT"])))
+    print(group.name())
 except RuntimeError as error:
     print(error)
 """
