@@ -1,0 +1,45 @@
+"""One entry of the list of what is wrong with a job. The job's output, errors, status, metrics and report show it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal, get_args
+
+import msgspec
+
+__all__ = ["SEVERITIES", "Finding", "Key", "Severity", "worst_first"]
+
+Severity = Literal["failure", "fault", "note"]
+SEVERITIES: tuple[Severity, ...] = get_args(Severity)
+Key = tuple[str, str, str, tuple[int, ...]]
+
+
+class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A finding stays the same one while its `key` does, whatever its figures.
+
+    kind: a word for programs, such as "link_down"; docs/guides/findings.md lists them
+    severity: a failure stops the job, a fault slows it or needs repair, and a note explains something that is no fault
+    text: one sentence without its full stop, which names the host and the part or ranks
+    host: the name that an operator knows it by
+    nic, gpu: the part of that host, if one is meant
+    ranks: the first few that are meant, each by its number in its largest communicator
+    cost: the share of the job's time that is lost to it; None: not known
+    """
+
+    kind: str
+    severity: Severity
+    text: str
+    host: str = ""
+    nic: str = ""
+    gpu: str = ""
+    ranks: tuple[int, ...] = ()
+    cost: float | None = None
+
+    @property
+    def key(self) -> Key:
+        return self.kind, self.host, self.nic or self.gpu, self.ranks
+
+
+def worst_first(findings: Iterable[Finding]) -> list[Finding]:
+    """Sorts by severity and then by cost. Equals keep their order."""
+    return sorted(findings, key=lambda each: (SEVERITIES.index(each.severity), -(each.cost or 0)))
