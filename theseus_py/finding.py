@@ -7,17 +7,23 @@ from typing import Literal, get_args
 
 import msgspec
 
-__all__ = ["SEVERITIES", "Finding", "Key", "Severity", "worst_first"]
+__all__ = ["SEVERITIES", "VERDICT_KINDS", "WAIT_KINDS", "Finding", "Key", "Severity", "worst_first"]
 
 Severity = Literal["failure", "fault", "note"]
 SEVERITIES: tuple[Severity, ...] = get_args(Severity)
+VERDICT_KINDS = ("died", "failed", "hang", "mismatch", "terminated")  # of the first failure of a job
+# Of a long wait. A rank that writes a checkpoint looks like one that hangs, so some are no faults until the job fails.
+WAIT_KINDS: dict[str, Severity] = {
+    "deadlock": "failure", "skipped": "failure", "stopped": "fault", "no_answer": "fault",
+    "not_entered": "note", "stalled": "note", "unreported": "note",
+}  # fmt: skip
 Key = tuple[str, str, str, tuple[int, ...]]
 
 
 class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
     """A finding stays the same one while its `key` does, whatever its figures.
 
-    kind: a word for programs, such as "link_down"; docs/guides/findings.md lists them
+    kind: a word for programs, such as "link_down"
     severity: a failure stops the job, a fault slows it or needs repair, and a note explains something that is no fault
     text: one sentence without its full stop, which names the host and the part or ranks
     host: the name that an operator knows it by
@@ -38,6 +44,10 @@ class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def key(self) -> Key:
         return self.kind, self.host, self.nic or self.gpu, self.ranks
+
+    @property
+    def needs_attention(self) -> bool:
+        return self.severity != "note" or self.kind in WAIT_KINDS
 
 
 def worst_first(findings: Iterable[Finding]) -> list[Finding]:

@@ -9,9 +9,10 @@ import time
 import warnings
 
 from theseus_common.frames import Packer, frame, peer_credentials
+from theseus_common.steps import steps
 from theseus_py.settings import environment
 
-__all__ = ["step"]
+__all__ = ["follow_optimizers", "step"]
 
 _NAME = "\0theseus-leveller"
 _HELLO, _STEP, _VERSION = 1, 4, 1
@@ -25,14 +26,16 @@ class _Progress:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._completed = 0
+        self._completed = self._by_optimizers = 0
         self._connection: socket.socket | None = None
         self._try_at = 0.0
         self._pid = os.getpid()
 
-    def step(self, count: int) -> None:
+    def step(self, count: int, *, by_optimizer: bool = False) -> None:
         with self._lock:
-            self._completed += count
+            # The program's first report repeats what its optimizer has counted.
+            self._completed += count if by_optimizer else max(0, count - self._by_optimizers)
+            self._by_optimizers = self._by_optimizers + count if by_optimizer else 0
             if self._connection is None and time.monotonic() < self._try_at:
                 return
             self._report()
@@ -57,7 +60,10 @@ class _Progress:
         job = _job()
         if not job:
             return False
-        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+        try:
+            connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+        except OSError:  # out of descriptors
+            return False
         try:
             connection.connect(_NAME)
             if peer_credentials(connection)[1] not in (0, os.geteuid()):
@@ -94,10 +100,10 @@ _progress = _Progress()
 def step(count: int = 1) -> None:
     """Reports that `count` more training iterations are complete.
 
-    LEVELLER's agent then does not need to parse the job's log. One rank or all ranks may call it. Without an agent, a
-    call costs one clock read. A process without LEVELLER_JOB, THESEUS_JOB_ID or MASTER_ADDR belongs to no job and
-    reports nothing. Raises ValueError if `count` is below 1. A count above one million (probably a time or a number of
-    tokens) causes a warning and counts as one iteration.
+    The job's record, LEVELLER and Hermod use this count. A program with a PyTorch optimizer need not call it; one that
+    does replaces the optimizer's count. One rank or all ranks may call it. LEVELLER knows a job by LEVELLER_JOB,
+    THESEUS_JOB_ID or MASTER_ADDR. Raises ValueError if `count` is below 1. A count above one million (probably a time
+    or a number of tokens) causes a warning and counts as one iteration.
     """
     if count < 1:
         raise ValueError(f"the number of completed iterations must be 1 or more, not {count}")
@@ -108,4 +114,11 @@ def step(count: int = 1) -> None:
             stacklevel=2,
         )
         count = 1
+    steps.add(int(count))
     _progress.step(int(count))
+
+
+def follow_optimizers() -> None:
+    """Counts and reports the steps of PyTorch's optimizers."""
+    steps.on_optimizer = lambda: _progress.step(1, by_optimizer=True)
+    steps.hook_optimizers()

@@ -9,7 +9,12 @@ from typing import Literal
 
 import msgspec
 
-__all__ = ["VERSION", "AnyLine", "End", "Event", "Header", "Host", "Hosts", "Nic", "Sample", "Schedule", "Schedules"]
+from theseus_py.finding import Finding
+
+__all__ = [
+    "VERSION", "AnyLine", "Bandwidth", "End", "Event", "Header", "Host", "Hosts", "Nic", "Sample", "Schedule",
+    "Schedules", "Traffic",
+]  # fmt: skip
 
 VERSION = 1
 
@@ -48,23 +53,27 @@ class Hosts(_Line, frozen=True):
 
 
 class Event(_Line, frozen=True):
-    """`text` is the line that the job's output got.
+    """`text` is the line for the job's output.
 
     slow: a NIC was found slow, or its speed has changed; `health` is the fraction left
     healed: plans that avoid it are in use, and were measured to be faster
     restored: it is healthy again
     network: paths are slow, but no NIC is to blame; with `nic`: traffic avoids that NIC, and the gain is not measured
     lost, joined: a rank has died, or a replacement has come
+    found, cleared: a `finding` has begun or changed, or is over
     warning: anything else, such as that healing does not work
+    suspects: for slow paths, the host and name of the first NICs that may be to blame
     """
 
-    what: Literal["slow", "healed", "restored", "network", "lost", "joined", "warning"]
+    what: Literal["slow", "healed", "restored", "network", "lost", "joined", "found", "cleared", "warning"]
     text: str
     host: str = ""
     nic: str = ""
     health: float | None = None
     speed: float | None = None
     rank: int | None = None
+    finding: Finding | None = None
+    suspects: tuple[tuple[str, str], ...] = ()
 
 
 class Sample(_Line, frozen=True):
@@ -75,6 +84,8 @@ class Sample(_Line, frozen=True):
     host_bytes: what a host has sent to other hosts, on average
     waited_for: for the few ranks that others waited for most, the rank, its host and the seconds
     earlier_steps: in the first sample with steps, those that the job made while they could not be counted
+    counted_steps: all so far, from the optimizer or `step()`; 0: `steps` is a guess
+    late: the part of `waiting` that is due to late ranks; None: not known
     """
 
     seconds: float
@@ -83,6 +94,8 @@ class Sample(_Line, frozen=True):
     host_bytes: float = 0.0
     waited_for: tuple[tuple[int, str, float], ...] = ()
     earlier_steps: int = 0
+    counted_steps: int = 0
+    late: float | None = None
 
 
 class Schedule(msgspec.Struct, frozen=True):
@@ -103,8 +116,32 @@ class Schedules(_Line, frozen=True):
     schedules: tuple[Schedule, ...]
 
 
+class Bandwidth(msgspec.Struct, frozen=True):
+    """The calls that were timed. `bytes` sums their sizes as nccl-tests counts them; `seconds` omits late ranks."""
+
+    communicator: str
+    ranks: int
+    collective: str
+    calls: int
+    bytes: int
+    seconds: float
+
+
+class Traffic(_Line, frozen=True):
+    """The totals of the run so far."""
+
+    rows: tuple[Bandwidth, ...]
+
+
 class End(_Line, frozen=True):
-    """The last rank of the writing host has ended."""
+    """The last rank of the writing host has ended.
+
+    succeeded: all ranks of all hosts are known to have exited with status 0
+    counted_steps: as in a sample
+    """
+
+    succeeded: bool = False
+    counted_steps: int = 0
 
 
-AnyLine = Header | Hosts | Event | Sample | Schedules | End
+AnyLine = Header | Hosts | Event | Sample | Schedules | Traffic | End

@@ -18,11 +18,11 @@ namespace {
 // Texts are bytes, since a long one is cut anywhere, even inside a character.
 py::dict slot_to_dict(const CallPageReader::Slot& slot) {
   py::list calls;
-  for (const auto& [call, order, time_ns] : slot.calls) {
+  for (const auto& [call, order, time_ns, tally] : slot.calls) {
     const char* transfer = call.sends ? "send" : "recv";
     calls.append(py::dict("kind"_a = call.collective == Collective::SendRecv ? transfer : name_of(call.collective),
                           "dtype"_a = name_of(call.type), "count"_a = call.count, "request"_a = call.request,
-                          "peer"_a = call.peer, "order"_a = order, "time_ns"_a = time_ns));
+                          "peer"_a = call.peer, "order"_a = order, "time_ns"_a = time_ns, "tally"_a = tally));
   }
   py::object wait = py::none();
   if (slot.wait.kind != WaitKind::None) {
@@ -31,11 +31,11 @@ py::dict slot_to_dict(const CallPageReader::Slot& slot) {
   }
   return py::dict("communicator"_a = py::bytes(slot.communicator), "name"_a = py::bytes(slot.name),
                   "rank"_a = slot.rank, "ranks"_a = slot.ranks, "failure"_a = py::bytes(slot.failure),
-                  "calls"_a = calls, "wait"_a = wait);
+                  "ended_ns"_a = slot.ended_ns, "closed"_a = slot.closed, "calls"_a = calls, "wait"_a = wait);
 }
 
-py::dict page_to_dict(const CallPageReader& page) {
-  const CallPageReader::Contents contents = page.read();
+py::dict page_to_dict(const CallPageReader& page, bool with_closed) {
+  const CallPageReader::Contents contents = page.read(with_closed);
   py::list slots;
   for (const CallPageReader::Slot& slot : contents.slots) slots.append(slot_to_dict(slot));
   return py::dict("host_name"_a = py::bytes(contents.host_name), "heartbeat_ns"_a = contents.heartbeat_ns,
@@ -50,7 +50,10 @@ void bind_calls(py::module_& module) {
            py::arg("fd"))
       .def_property_readonly("calls", &CallPageReader::calls)
       .def("waited_ns", &CallPageReader::waited_ns)
-      .def("read", &page_to_dict);
+      .def_property_readonly("steps", &CallPageReader::steps)
+      .def_property_readonly("exit_status", &CallPageReader::exit_status)
+      .def("tally", &CallPageReader::tally)
+      .def("read", &page_to_dict, py::arg("with_closed") = false);
 }
 
 }  // namespace theseus::bindings

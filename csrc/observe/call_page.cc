@@ -1,6 +1,9 @@
 #include "observe/call_page.h"
 
+#include <unistd.h>
+
 #include <algorithm>
+#include <cstdlib>
 #include <cstring>
 #include <mutex>
 
@@ -31,6 +34,16 @@ std::string get_text(const std::array<char, kBytes>& from) {
   return {from.begin(), std::find(from.begin(), from.end(), '\0')};
 }
 
+std::atomic<CallPage*> made_call_page{nullptr};
+std::atomic<pid_t> call_page_owner{0};
+
+// Never makes the page. A forked child must not write to its parent's.
+CallPage* existing_call_page() { return call_page_owner == getpid() ? made_call_page.load() : nullptr; }
+
+void record_exit_status(int status, void* /*argument*/) {
+  if (CallPage* const page = existing_call_page()) page->exit_status = status & 0xff;
+}
+
 struct OwnCallPage {
   std::mutex mutex;  // guards the assignment of slots
   Fd fd;
@@ -44,6 +57,10 @@ struct OwnCallPage {
     page->magic = CallPage::kMagic;
     page->slot_bytes = sizeof(CallSlot);
     put_text(page->host_name, host_name());
+    page->exit_status = CallPage::kRunning;
+    made_call_page = page;
+    call_page_owner = getpid();
+    on_exit(record_exit_status, nullptr);
     fd = std::move(made->fd);
     const auto beat = [this] { page->heartbeat_ns.store(now_ns(), std::memory_order_relaxed); };
     beat();
@@ -72,7 +89,7 @@ std::vector<CallPageReader::Call> last_calls(const CallSlot& slot) {
                             .count = entry.count,
                             .request = static_cast<uint32_t>(place >> 32),
                             .peer = static_cast<int32_t>(place)};
-    calls.push_back({call, entry.order, entry.time_ns});
+    calls.push_back({call, entry.order, entry.time_ns, CallPage::tally_of(kind, call.count, slot.layer)});
   }
   return calls;
 }
@@ -84,6 +101,8 @@ CallPageReader::Slot copy_of(const CallSlot& slot) {
   copy.rank = slot.rank;
   copy.ranks = slot.ranks;
   if (slot.failed != 0) copy.failure = get_text(slot.failure);
+  copy.ended_ns = slot.ended_ns;
+  copy.closed = slot.in_use == 0;
   copy.calls = last_calls(slot);
   const uint64_t wait = slot.wait;
   copy.wait = {static_cast<WaitKind>(wait & 0xff), static_cast<uint32_t>(wait >> 32), slot.wait_since_ns,
@@ -96,6 +115,13 @@ CallPageReader::Slot copy_of(const CallSlot& slot) {
 }  // namespace
 
 int call_page_fd() { return own_call_page().fd.get(); }
+
+int theseus_set_steps(uint64_t steps) {
+  CallPage* const page = existing_call_page();
+  if (page == nullptr) return 0;
+  page->steps = steps;
+  return 1;
+}
 
 void CallRecorder::open(const std::string& communicator, const std::string& name, int rank, int ranks) {
   OwnCallPage& own = own_call_page();
@@ -111,6 +137,8 @@ void CallRecorder::open(const std::string& communicator, const std::string& name
   CallSlot& slot = page_->slots[index];
   slot.rank = rank;
   slot.ranks = ranks;
+  slot.layer = communicator.starts_with("nccl:") ? 1 : 0;  // Watched::kIdPrefix
+  slot.ended_ns = 0;
   put_text(slot.communicator, communicator);
   put_text(slot.name, name);
   slot.failed = 0;
@@ -123,6 +151,7 @@ void CallRecorder::open(const std::string& communicator, const std::string& name
 CallRecorder::~CallRecorder() {
   if (page_ == nullptr || is_forked_child()) return;  // a forked child shares its parent's page
   if (CallSlot* const slot = slot_; slot != nullptr) {
+    if (slot->ended_ns == 0) slot->ended_ns = now_ns();
     slot->in_use = 0;
   } else {
     --page_->unlisted;
@@ -162,6 +191,7 @@ void CallRecorder::fail(const std::string& message) {
   CallSlot* const slot = slot_;
   if (slot == nullptr || is_forked_child()) return;
   put_text(slot->failure, message);
+  slot->ended_ns = now_ns();
   slot->failed = 1;
 }
 
@@ -179,10 +209,10 @@ std::span<const CallSlot> CallPageReader::slots() const {
   return std::span(page_->slots).first(std::min<uint32_t>(page_->used, CallPage::kSlots));
 }
 
-CallPageReader::Contents CallPageReader::read() const {
+CallPageReader::Contents CallPageReader::read(bool with_closed) const {
   Contents contents{get_text(page_->host_name), page_->heartbeat_ns, page_->unlisted, {}};
   for (const CallSlot& slot : slots()) {
-    if (slot.in_use != 0) contents.slots.push_back(copy_of(slot));
+    if (with_closed || slot.in_use != 0) contents.slots.push_back(copy_of(slot));
   }
   return contents;
 }

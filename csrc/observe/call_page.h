@@ -1,8 +1,9 @@
-// What each rank of this process has called and what it waits for, for `theseus diagnose`.
+// What each rank of this process has called and what it waits for, with the process's steps and exit status.
 //
-// The page is a sealed memfd that the host's agent maps, so the agent can read it while the process is stopped. A call
-// costs a few plain stores and reads no clock: its time is that of the watch thread's last heartbeat. Readers take no
-// lock, so they may see a torn entry, but only of a rank that is making calls at that moment.
+// The page is a sealed memfd that the host's agent maps, so the agent can read it while the process is stopped,
+// and after its end. A call costs a few plain stores and reads no clock: its time is that of the watch thread's last
+// heartbeat. Readers take no lock, so they may see a torn entry, but only of a rank that is making calls at that
+// moment.
 #pragma once
 
 #include <array>
@@ -53,10 +54,12 @@ struct CallSlot {
   std::atomic<uint32_t> in_use;
   int32_t rank;
   int32_t ranks;
+  uint32_t layer;  // 1: a communicator of the real NCCL
   std::array<char, 64> communicator;
   std::array<char, 128> name;
   std::atomic<uint32_t> failed;  // `failure` is complete
   std::array<char, 512> failure;
+  Word ended_ns;  // when it failed or else was closed; 0: neither
   alignas(64) Word calls;
   Word waited_ns;  // in waits that are over
   Word waiting_since_ns;
@@ -69,8 +72,15 @@ struct CallSlot {
 };
 
 struct CallPage {
-  static constexpr uint64_t kMagic = 0x314c4c4143454854;  // "THECALL1"
+  static constexpr uint64_t kMagic = 0x324c4c4143454854;  // "THECALL2"
   static constexpr uint32_t kSlots = 2048;
+  static constexpr int kTallyBits = 12;
+  static constexpr int32_t kRunning = -1;
+
+  // `layer` tells a call of the program from the call of the real NCCL that runs it.
+  static constexpr size_t tally_of(uint64_t kind, uint64_t count, uint64_t layer) {
+    return (count ^ kind << 40 ^ layer << 60) * 0x9e3779b97f4a7c15 >> (64 - kTallyBits);
+  }
 
   uint64_t magic;
   CallSlot::Word heartbeat_ns;
@@ -79,11 +89,18 @@ struct CallPage {
   std::atomic<uint32_t> used;      // slots beyond these were never in use
   std::atomic<uint32_t> unlisted;  // ranks that found no slot
   std::array<char, 128> host_name;
+  CallSlot::Word steps;  // that the program has counted; 0: it counts none
+  std::atomic<int32_t> exit_status;
+  // The calls so far, by a hash of their kind, type and size. The agent guesses steps from them.
+  std::array<CallSlot::Word, size_t{1} << kTallyBits> tallies;
   std::array<CallSlot, kSlots> slots;
 };
 
 // The page of this process, made at first use; -1 if it cannot be made.
 int call_page_fd();
+
+// For theseus_common/steps.py. Returns 0, and does nothing, until the process has had a communicator of several ranks.
+extern "C" int theseus_set_steps(uint64_t steps);
 
 // Writes one slot. One thread at a time records calls and waits. Until open(), everything is ignored.
 class CallRecorder {
@@ -108,9 +125,11 @@ class CallRecorder {
     entry.time_ns.store(page_->heartbeat_ns.load(kRelaxed), kRelaxed);
     entry.count.store(call.count, kRelaxed);
     entry.place.store(uint64_t{call.request} << 32 | static_cast<uint32_t>(call.peer), kRelaxed);
-    entry.kind.store(static_cast<uint64_t>(call.collective) | static_cast<uint64_t>(call.type) << 8 |
-                         static_cast<uint64_t>(call.sends) << 16,
-                     kRelaxed);
+    const uint64_t kind = static_cast<uint64_t>(call.collective) | static_cast<uint64_t>(call.type) << 8 |
+                          static_cast<uint64_t>(call.sends) << 16;
+    entry.kind.store(kind, kRelaxed);
+    CallSlot::Word& tally = page_->tallies[CallPage::tally_of(kind, call.count, slot->layer)];
+    tally.store(tally.load(kRelaxed) + 1, kRelaxed);
     slot->calls.store(calls + 1, std::memory_order_release);
   }
   void enter_transfer(bool sends, int peer, uint64_t bytes) {
@@ -137,6 +156,7 @@ class CallPageReader {
     RecordedCall call;
     uint64_t order = 0;
     uint64_t time_ns = 0;
+    size_t tally = 0;
   };
   struct Slot {
     std::string communicator;
@@ -144,6 +164,8 @@ class CallPageReader {
     int rank = 0;
     int ranks = 0;
     std::string failure;
+    uint64_t ended_ns = 0;
+    bool closed = false;
     std::vector<Call> calls;  // the last ones, oldest first
     RecordedWait wait;
     std::vector<int> peers;
@@ -158,7 +180,11 @@ class CallPageReader {
   // `fd` may be closed afterwards. InvalidArgument: no such page, or of another version.
   static Result<CallPageReader> open(int fd);
 
-  Contents read() const;
+  // A closed slot keeps its contents until another communicator takes it.
+  Contents read(bool with_closed = false) const;
+  uint64_t steps() const { return page_->steps; }
+  int exit_status() const { return page_->exit_status; }
+  uint64_t tally(size_t index) const { return page_->tallies[index % page_->tallies.size()]; }
   // The calls of the process so far.
   uint64_t calls() const { return page_->order.load(std::memory_order_relaxed); }
   // The time that its present ranks have waited until `now`, summed.

@@ -8,6 +8,7 @@
 #include "base/log.h"
 #include "base/os/interrupt.h"
 #include "base/os/thread.h"
+#include "bootstrap/agent/agent_client.h"
 #include "ranks/priority/coflow.h"
 
 namespace theseus::pg {
@@ -228,7 +229,8 @@ void Messenger::check_timeout(uint64_t now) {
   if (limit <= 0 || longest == nullptr) return;
   const uint64_t since = longest->request->awaited_since_ns();
   if (now < since || static_cast<double>(now - since) <= limit * 1e9) return;
-  const Status why = Status::timeout(describe(*longest) + " has not ended after " + std::to_string(limit) + " s");
+  const Status why =
+      AgentClient::instance().timeout(describe(*longest) + " has not ended after " + std::to_string(limit) + " s");
   communicator_.stop(why, "ran into its timeout: " + why.message());
   fail(why);
 }

@@ -1,6 +1,7 @@
 #include "ranks/wait_loop.h"
 
 #include "base/env.h"
+#include "bootstrap/agent/agent_client.h"
 
 namespace theseus {
 namespace {
@@ -24,11 +25,12 @@ Status Waiter::check_timeout(uint64_t waited_ns, const char* awaited) const {
   const double limit = state_.timeout();
   if (limit <= 0 || static_cast<double>(waited_ns) <= limit * 1e9) return {};
   const std::string what = std::string("no ") + awaited + " after " + std::to_string(limit) + " s";
-  if (team_.side_links == nullptr) return Status::timeout(what + " (THESEUS_TIMEOUT)");
+  const AgentClient& agent = AgentClient::instance();
+  if (team_.side_links == nullptr) return agent.timeout(what + " (THESEUS_TIMEOUT)");
   // Only process groups have side links, and they set their own timeout.
   const bool patient = team_.peers[static_cast<size_t>(team_.rank)].patience > 0;
-  return Status::timeout(what + " (the process group's timeout" +
-                         (patient ? "; with THESEUS_HEARTBEAT_TIMEOUT set, a paused rank is named sooner)" : ")"));
+  return agent.timeout(what + " (the process group's timeout" +
+                       (patient ? "; with THESEUS_HEARTBEAT_TIMEOUT set, a paused rank is named sooner)" : ")"));
 }
 
 bool Waiter::is_due_to_show() { return current_loop != nullptr && current_loop->shows_; }

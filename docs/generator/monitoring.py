@@ -12,6 +12,7 @@ import msgspec
 from generator.markdown import code, page, table
 from theseus_py import record
 from theseus_py.agent.metrics import families_of
+from theseus_py.finding import Finding
 
 
 def _example_status() -> dict[str, Any]:
@@ -26,6 +27,7 @@ def _example_status() -> dict[str, Any]:
         attributes=[ones(hook="exogenous", values=[1])],
         processes=[ones(waits=[ones(bounds=[1], counts=[1, 1])])],
         nics=[ones()],
+        findings=[ones()],
         event_counts={},
         monitor=None,
         **{key: [] for key in ("members", "ranks", "schedules", "missing_plans")},
@@ -61,7 +63,7 @@ def record_page() -> str:
         "a field that has its default is left out. Times are Unix seconds, and speeds bytes a second. An event may be "
         "dated a few seconds before the line above it. Ignore unknown kinds and fields."
     ]
-    for struct in (*get_args(record.AnyLine), record.Host, record.Nic, record.Schedule):
+    for struct in (*get_args(record.AnyLine), record.Host, record.Nic, record.Schedule, record.Bandwidth, Finding):
         tag = struct.__struct_config__.tag
         written = {key: text for base in struct.__mro__ for key, text in vars(base).get("__annotations__", {}).items()}
         fields = [

@@ -9,32 +9,29 @@ from typing import Any
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hermod import _core
 from hermod.tags import bind
 from hermod.torch.data_parallel import watch_ddp, watch_fsdp
 from hermod.torch.hooks import Hook, hook_module
 from hermod.torch.layers import Layers
+from theseus_common.steps import steps
 
 __all__ = ["Watch", "watch"]
 
 
 class _Iterations:
-    """Begins an iteration with the first forward pass after an optimizer's step, however many optimizers there are."""
+    """Begins an iteration with the first forward pass after a step, however many optimizers there are."""
 
     def __init__(self) -> None:
         self.number = 0
-        self._stepped = False
-        register_optimizer_step_post_hook(self._note)
-
-    def _note(self, *_: Any) -> None:
-        self._stepped = True
+        steps.has_stepped = False
+        steps.hook_optimizers()
 
     def begin(self) -> int:
         """Returns the number of the iteration that a forward pass belongs to."""
-        if self._stepped:
-            self._stepped = False
+        if steps.has_stepped:
+            steps.has_stepped = False
             self.number = _core.step()
         return self.number
 

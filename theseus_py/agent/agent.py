@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from theseus_py import _core
-from theseus_py.agent.evidence import collect, report_of
+from theseus_py.agent.evidence import collect
 from theseus_py.agent.ipc.calls import SAMPLE_SECONDS
 from theseus_py.agent.ipc.reports import RankReport
 from theseus_py.agent.ipc.server import Client, Server
@@ -102,8 +102,8 @@ class Agent:
         self.bodies = Bodies(state.bodies, self.channel)
         self.exchange = Exchange(host, self.channel)
         self.prober = Prober(host, self.channel, self._probed_address)
-        self._inquiry = Inquiry(host, self.channel, lambda: report_of(host, self.name_of(host), self._ranks))
         self.recorder = Recorder(self, state, lambda: self._ranks)
+        self.inquiry = Inquiry(host, self.channel, self.recorder.evidence)
         self.members: Members | None = None  # of the Raft group that this agent is in
         self._roster, self._handover = Roster(host), Handover()
         self._regrouping: asyncio.Task[None] | None = None
@@ -385,7 +385,7 @@ class Agent:
                 if self._roster.hear(Members.decode(payload), self.address):
                     self._follow_roster()
             elif kind in (Kind.ASK, Kind.REPLY):
-                self._inquiry.on_frame(host, kind, payload)
+                self.inquiry.on_frame(host, kind, payload)
             elif kind == Kind.RECORD:
                 self.recorder.on_frame(host, payload)
             elif kind == Kind.PROBE:
@@ -560,11 +560,11 @@ class Agent:
         client.send(Frame.ANSWER, Packer().u64(ticket).text(json.dumps(answer)).take())
 
     async def _send_evidence(self, client: Client, ticket: int) -> None:
-        client.send(Frame.ANSWER, Packer().u64(ticket).text(await collect(self, self._inquiry)).take())
+        client.send(Frame.ANSWER, Packer().u64(ticket).text(await collect(self, self.recorder.listed)).take())
 
     def status(self) -> dict[str, Any]:
         """Returns everything that `theseus status` shows."""
-        return status_of(self, self.watch) | self.recorder.describe()
+        return status_of(self, self.watch, self.recorder.listed) | self.recorder.describe()
 
     @property
     def rank_pids(self) -> list[int]:

@@ -1,40 +1,57 @@
-"""Collects the evidence for `theseus diagnose` from all agents. The command judges it (theseus_py/diagnosis)."""
+"""Collects the evidence from all agents, which `theseus diagnose` or the leader judges (theseus_py/diagnosis)."""
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Container, Iterable, Sequence
+from typing import TypeVar
 
 import msgspec
 
-from theseus_py.agent.ipc.server import Client
-from theseus_py.agent.peers.inquiry import Inquiry
+from theseus_py.agent.ipc.calls import CallWatch
 from theseus_py.agent.view import AgentView
-from theseus_py.diagnosis.evidence import Host
+from theseus_py.diagnosis.evidence import Evidence, Host
+from theseus_py.finding import Finding
 
-__all__ = ["collect", "report_of"]
+__all__ = ["collect", "examine", "report_of"]
+
+_Result = TypeVar("_Result")
 
 
-def report_of(host: str, name: str, ranks: Iterable[Client]) -> bytes:
-    """Returns this host's report, a `Host` as JSON."""
+def report_of(agent: AgentView, pages: Iterable[CallWatch]) -> Host:
+    """Returns this host's report."""
     now = time.monotonic_ns()
-    processes = tuple(client.calls.report(now) for client in ranks if client.calls is not None)
-    return msgspec.json.encode(Host(host, name, processes))
+    return Host(agent.host, agent.name_of(agent.host), tuple(each.report(now) for each in pages))
 
 
-async def collect(agent: AgentView, inquiry: Inquiry) -> bytes:
+async def _ask(agent: AgentView, finished: Container[str] = ()) -> tuple[list[bytes], tuple[str, ...]]:
+    """Returns the hosts' reports as JSON, and the names of those that are silent."""
+    rows = [] if agent.members is None else agent.members.rows
+    hosts = [host for host, _ in rows if host not in finished or agent.channel.is_connected(host)]
+    reports = await agent.inquiry.ask(hosts)
+    return list(reports.values()), tuple(agent.name_of(h) for h in hosts if h not in reports and h not in finished)
+
+
+async def examine(agent: AgentView, finished: Container[str], judge: Callable[[Evidence], _Result]) -> _Result:
+    """Judges on a thread, so that Raft goes on. The agents of `finished` hosts may have exited."""
+    reports, silent = await _ask(agent, finished)
+    decode = msgspec.json.Decoder(Host).decode
+    return await asyncio.to_thread(lambda: judge(Evidence(tuple(decode(each) for each in reports), silent)))
+
+
+async def collect(agent: AgentView, findings: Sequence[Finding]) -> bytes:
     """Returns an `Evidence` as JSON. The reports are not decoded, which would stall the agent of a large job."""
-    addresses = {} if agent.members is None else dict(agent.members.rows)
-    reports = await inquiry.ask(addresses)
-    silent = [host for host in addresses if host not in reports]
+    reports, silent = await _ask(agent)
     monitor = agent.describe_monitor()
     unwatched = "THESEUS_HEALING is off" if monitor is None else agent.monitor_problem
     if agent.replica is None or not agent.replica.has_quorum:
         unwatched = unwatched or "the job's agents have no quorum"
     return msgspec.json.encode({
-        "hosts": [msgspec.Raw(each) for each in reports.values()],
-        "unanswered": [agent.name_of(host) for host in silent],
+        "hosts": [msgspec.Raw(each) for each in reports],
+        "unanswered": silent,
         "slow_nics": [] if monitor is None else monitor.get("slow", []),
         "causes": [] if monitor is None else monitor.get("causes", []),
         "unwatched": unwatched,
+        "listed": findings,
     })  # fmt: skip

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, TypeVar, get_args, get_type_hints
@@ -100,15 +101,34 @@ def _operator_families(status: dict[str, Any], named: dict[str, str]) -> list[Me
                "event", ((what, counts.get(what, 0)) for what in _EVENTS)),
         family(counter, "theseus_steps", "Training steps, or else repetitions of the job's calls", "",
                [("", status["steps"])]),
+        family(gauge, "theseus_steps_guessed", "1 while the steps are such repetitions", "",
+               [("", status["steps_guessed"])]),
         family(counter, "theseus_rank_calls", "Collectives, sends and receives of a rank's process", "rank",
                ((each["rank"], each["calls"]) for each in processes)),
         family(counter, "theseus_rank_wait_seconds",
                "Time that it has waited in them; a late rank waits least. Not counted on the real NCCL", "rank",
                ((each["rank"], each["waited"]) for each in processes)),
         _durations(processes, named),
+        _findings(status, named),
         family(gauge, "theseus_record_failing", "1 while the job's record cannot be written", "",
                [("", bool(status["record_problem"]))]),
     ]  # fmt: skip
+
+
+def _findings(status: dict[str, Any], named: dict[str, str]) -> Metric:
+    labels = ("kind", "severity", "on_host", "part")
+    text = "The job's findings: on each host its own, and on the leader also those of no other host with an agent"
+    family = GaugeMetricFamily("theseus_findings", text, labels=[*named, *labels])
+    others = {status["host_names"].get(each["host"]) for each in status["members"] if each["connected"]}
+    rows = Counter(
+        (each["kind"], each["severity"], host, each.get("nic") or each.get("gpu", ""))
+        for each in status["findings"]
+        if (host := each.get("host", "")) == status["host_name"]
+        or (status["leader"] in (status["host"], None) and host not in others)
+    )
+    for row, count in rows.items():
+        family.add_metric([*named.values(), *row], count)
+    return family
 
 
 def _durations(processes: list[dict[str, Any]], named: dict[str, str]) -> Metric:

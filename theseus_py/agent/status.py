@@ -6,16 +6,21 @@ import os
 import time
 from typing import Any
 
+import msgspec
+
 from theseus_py.agent.ipc.reports import communicators_of
 from theseus_py.agent.trouble import Trouble, schedules_of
 from theseus_py.agent.view import AgentView
+from theseus_py.diagnosis.network import listed_of
+from theseus_py.finding import Finding, worst_first
 
 __all__ = ["status_of"]
 
 
-def status_of(agent: AgentView, watch: Trouble) -> dict[str, Any]:
+def status_of(agent: AgentView, watch: Trouble, listed: list[Finding]) -> dict[str, Any]:
     """Returns everything that `theseus status` shows."""
     replica, log, members = agent.replica, agent.log, agent.members
+    monitor = agent.describe_monitor()
     return {
         "job": agent.job,
         "host": agent.host,
@@ -46,6 +51,7 @@ def status_of(agent: AgentView, watch: Trouble) -> dict[str, Any]:
         "schedules": schedules_of(agent),
         "attributes": [] if log.context is None else log.context.attributes(),
         "communicators": communicators_of(agent.rank_reports(), time.monotonic()),
-        "monitor": agent.describe_monitor(),
+        "monitor": monitor,
+        "findings": msgspec.to_builtins(worst_first([*listed, *listed_of(monitor or {})])),
         "missing_plans": [f"{each:016x}" for each in agent.bodies.missing],
     }

@@ -8,6 +8,7 @@ from theseus_py.agent.ipc.reports import RankReport
 from theseus_py.agent.ipc.standing import Standing
 from theseus_py.agent.peers.bodies import Bodies
 from theseus_py.agent.peers.channel import Channel
+from theseus_py.agent.peers.inquiry import Inquiry
 from theseus_py.agent.raft.job import JobState
 from theseus_py.agent.raft.members import Members
 from theseus_py.agent.raft.replica import Replica
@@ -20,6 +21,7 @@ class AgentView(Protocol):
     host: str
     address: str
     channel: Channel
+    inquiry: Inquiry
     bodies: Bodies
     log: JobState
     members: Members | None

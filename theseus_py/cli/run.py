@@ -76,6 +76,7 @@ def run(  # lizard forgives: its parameters are the command's options
     _refuse_conflicts(net_plugin=net_plugin, watch=watch, replace_gloo=replace_gloo, tune=tune, no_healing=no_healing)
     chosen = job_settings if watch else plugin_settings if net_plugin else drop_in_settings
     changes = chosen(environment, job) | profiler_settings(environment, find_library(PROFILER), required=watch)
+    changes["PYTHONPATH"] = with_step_hook(environment.get("PYTHONPATH", ""))
     if replace_gloo:
         check_autoload(environment)
         changes["THESEUS_REPLACE_GLOO"] = "1"
@@ -105,6 +106,13 @@ def _refuse_conflicts(*, net_plugin: bool, watch: bool, replace_gloo: bool, tune
         raise Failure("--tune must see the program's calls, so it excludes --watch and --net-plugin", exit_code=2)
     if no_healing and net_plugin:
         raise Failure("--no-healing leaves the net plugin out, so it excludes --net-plugin", exit_code=2)
+
+
+def with_step_hook(python_path: str) -> str:
+    """Returns a PYTHONPATH with which torch counts steps for Theseus, also in another Python than this one."""
+    folder = str(Path(__file__).parents[1] / "torch" / "step_hook")
+    entries = python_path.split(os.pathsep) if python_path else []
+    return os.pathsep.join(entries if folder in entries else [*entries, folder])
 
 
 def shell_line(variables: Mapping[str, str], command: list[str]) -> str:

@@ -13,12 +13,13 @@ from theseus_common.units import format_duration
 from theseus_py.cli import attr
 from theseus_py.cli.communicators import parts_of
 from theseus_py.cli.console import Failure, out, say, styled
-from theseus_py.cli.troubles import event_lines, host_name, trouble_line, trouble_lines
+from theseus_py.cli.troubles import event_lines, host_name, note_lines, trouble_line, trouble_lines
 from theseus_py.settings import setting
 
 # These keep a status within one screen.
 _MOST_TROUBLES = 8
 _EVENTS = 3
+_NOTES = 2
 _SCHEDULES = 3
 
 
@@ -82,7 +83,8 @@ def show(found: dict[str, Any], *, with_log: bool, everything: bool = False) -> 
     head = (f"job {found['job']}", "bold"), f" on host {host_name(found, found['host'])}"
     say(styled(*head, ": ", state) if troubles or with_log else styled(*head))
     events = event_lines(found, None if everything else _EVENTS) if with_log else []
-    for line in [*troubles, *map(styled, _fact_lines(found, with_log)), *events]:
+    notes = note_lines(found, None if everything else _NOTES) if with_log else []
+    for line in [*troubles, *notes, *map(styled, _fact_lines(found, with_log)), *events]:
         say(line)
     if everything:
         _show_tables(found, with_log)
@@ -93,6 +95,7 @@ def _fact_lines(found: dict[str, Any], of_job: bool) -> list[str]:
     if hosts and of_job:
         ranks, nics = sum(each["ranks"] for each in hosts), sum(len(each["nics"]) for each in hosts)
         pace = f"; {format_duration(1 / found['steps_per_second'])} a step" if found["steps_per_second"] else ""
+        pace += " (a guess from the calls)" if pace and found.get("steps_guessed", True) else ""
         lines.append(f"  hosts: {len(hosts)}, ranks: {ranks}, NICs: {nics}{pace}")
     lines.append(f"  agent: {summary_of(found)}")
     if communicators := found["communicators"]:

@@ -16,7 +16,7 @@ from theseus_py.cli.communicators import parts_of
 from theseus_py.cli.console import out, styled
 from theseus_py.cli.jobs import JobOption, agent_of
 from theseus_py.cli.report import serve
-from theseus_py.cli.troubles import event_lines, host_name, trouble_lines
+from theseus_py.cli.troubles import event_lines, host_name, note_lines, trouble_lines
 
 _BAR = 8  # characters of a full bar
 _ROWS = 16
@@ -91,7 +91,7 @@ def picture(status: dict[str, Any], rates: Rates) -> Group:
         f"; healing map {monitor.get('map')}" if monitor.get("map") else "; no healing: normal schedules",
     )
     parts: list[Any] = [head]
-    parts += trouble_lines(status)
+    parts += trouble_lines(status) + note_lines(status, 3)
     if status.get("hosts"):
         parts.append(_health_table(status))
     parts.append(_flows_table(rates.take(status), status))

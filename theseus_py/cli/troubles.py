@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rich.text import Text
 
 from theseus_py.cli.communicators import oddities_of
 from theseus_py.cli.console import styled
+
+if TYPE_CHECKING:
+    from theseus_py.finding import Finding
 
 
 def host_name(status: dict[str, Any], host: str) -> str:
@@ -43,25 +46,27 @@ def _of_agent(status: dict[str, Any]) -> Iterator[tuple[str, str]]:
         yield "no record:", f"{problem}; set THESEUS_RECORD_DIR"
 
 
-def _of_job(status: dict[str, Any]) -> Iterator[tuple[str, str]]:
+def findings_of(status: dict[str, Any]) -> list[Finding]:
+    """Returns the job's list."""
     import msgspec
 
-    from theseus_py.diagnosis.evidence import Cause
-    from theseus_py.diagnosis.network import cause_text, speed_text
+    from theseus_py.diagnosis.network import listed_of
+    from theseus_py.finding import Finding
 
-    monitor = status.get("monitor") or {}
-    for nic in monitor.get("slow", ()):
-        speed = "is dead" if nic["health"] == 0 else speed_text(nic["health"], nic.get("direction", "both"))
-        text = f"{nic['nic']} of {nic['host_name']} {speed}"
-        if nic.get("healed"):
-            text += "; the job is healed around it"
-        elif nic.get("avoided"):
-            text += "; traffic is steered away from it"
-        elif not nic["avoidable"]:
-            text += "; no plan can avoid it, because the job uses no faster NIC on that host"
-        yield "slow NIC:", text
-    for cause in msgspec.convert(monitor.get("causes", ()), list[Cause]):
-        yield "slow network:", cause_text(cause)
+    if "findings" in status:
+        return msgspec.convert(status["findings"], list[Finding])
+    return listed_of(status.get("monitor") or {})
+
+
+def note_lines(status: dict[str, Any], most: int | None) -> list[Text]:
+    """Returns the findings that are no fault."""
+    return [styled(f"  note: {each.text}") for each in findings_of(status) if not each.needs_attention][:most]
+
+
+def _of_job(status: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    for each in findings_of(status):
+        if each.needs_attention:
+            yield "waiting:" if each.severity == "note" else f"{each.severity}:", each.text
     counts = status.get("event_counts", {})
     if (missing := counts.get("lost", 0) - counts.get("joined", 0)) > 0:
         yield "lost ranks:", f"{missing} without a replacement"

@@ -6,6 +6,8 @@ from typing import Annotated
 
 import msgspec
 
+from theseus_py.finding import Finding
+
 __all__ = [
     "HISTORY_SECONDS",
     "Call",
@@ -71,6 +73,8 @@ class Member(msgspec.Struct, frozen=True):
     waits: tuple[Wait, ...] = ()
     failure: str = ""
     profiled: bool = False  # a rank of the real NCCL, whose waits show only if it uses the network itself
+    ended: float | None = None  # since it failed, or else was closed
+    closed: bool = False
 
 
 class Sample(msgspec.Struct, frozen=True, array_like=True):
@@ -90,6 +94,8 @@ class Process(msgspec.Struct, frozen=True):
     stopped: bool = False  # by a signal or a debugger
     silent: float = 0.0  # since its last heartbeat
     unlisted: int = 0  # ranks that its call page has no room for
+    ended: float | None = None  # since its end
+    status: int | None = None  # its exit status, or minus its signal; None: not known
 
 
 class Host(msgspec.Struct, frozen=True):
@@ -142,3 +148,14 @@ class Evidence(msgspec.Struct, frozen=True):
     slow_nics: tuple[SlowNic, ...] = ()
     unwatched: str = ""  # why no monitor watches the NICs
     causes: tuple[Cause, ...] = ()
+    listed: tuple[Finding, ...] = ()  # what the agents have found by themselves
+
+    def living(self) -> Evidence:
+        """Returns it without the ended processes and the closed communicators."""
+        replace = msgspec.structs.replace
+
+        def processes(host: Host) -> tuple[Process, ...]:
+            running = (each for each in host.processes if each.ended is None)
+            return tuple(replace(each, members=tuple(m for m in each.members if not m.closed)) for each in running)
+
+        return replace(self, hosts=tuple(replace(host, processes=processes(host)) for host in self.hosts))

@@ -8,10 +8,13 @@ from functools import cached_property
 from typing import Any
 
 from theseus_py.diagnosis.evidence import Call, Evidence, Member, Process, host_label
+from theseus_py.finding import Finding as Listed
+from theseus_py.finding import Severity
 
-__all__ = ["Actor", "Communicator", "Finding", "Job", "call_text", "names_of", "ranks_text"]
+__all__ = ["Actor", "Communicator", "Finding", "Job", "call_text", "listed", "names_of", "ranks_text"]
 
 _SILENT_SECONDS = 2.0  # twenty heartbeats
+_CLOSING_SECONDS = 10.0  # in which an ending program closes all its communicators
 _MOST_NAMED = 4
 _MOST_RANGES = 8
 
@@ -30,7 +33,10 @@ class Actor:
     @cached_property
     def main(self) -> Member:
         """Its rank in its largest communicator, by which users know it."""
-        return max(self.process.members, key=lambda each: each.ranks)
+        last = min(each.ended or 0.0 for each in self.process.members)
+        # After a recovery, a rank may have another number than in the communicators that it has closed.
+        recent = (m for m in self.process.members if not m.closed or (m.ended or 0.0) <= last + _CLOSING_SECONDS)
+        return max(recent, key=lambda each: each.ranks)
 
     @cached_property
     def history(self) -> list[tuple[Member, Call]]:
@@ -58,6 +64,10 @@ class Communicator:
     ranks: int
     members: dict[int, tuple[Actor, Member]] = field(default_factory=dict)
 
+    @property
+    def failure(self) -> str:
+        return next((member.failure for _, member in self.members.values() if member.failure), "")
+
     def __str__(self) -> str:
         name = f"'{self.name}' ({self.id[:8]}, " if self.name else f"{self.id[:8]} ("
         return f"communicator {name}{self.ranks} ranks)"
@@ -73,6 +83,16 @@ class Finding:
     communicator: Communicator | None = None
     details: list[str] = field(default_factory=list)
     facts: dict[str, Any] = field(default_factory=dict)
+
+    def listed(self, severity: Severity) -> Listed:
+        return listed(self.kind, severity, self.summary, self.actors)
+
+
+def listed(kind: str, severity: Severity, text: str, actors: Sequence[Actor]) -> Listed:
+    """Returns an entry of the job's list of findings. It has a host if all the processes share one."""
+    hosts = {each.host for each in actors}
+    ranks = tuple(each.main.rank for each in actors[:_MOST_RANGES])
+    return Listed(kind, severity, text, hosts.pop() if len(hosts) == 1 else "", ranks=ranks)
 
 
 class Job:

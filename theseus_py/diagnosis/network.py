@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
 
 from theseus_py.diagnosis.evidence import Cause, Place, SlowNic, host_label
 from theseus_py.diagnosis.job import Finding
+from theseus_py.finding import Finding as Listed
 
-__all__ = ["cause_finding", "cause_text", "rate_text", "slow_nic_finding", "speed_text"]
+__all__ = ["cause_finding", "cause_text", "listed_of", "rate_text", "slow_nic_finding", "speed_text"]
 
 _VERBS = {"send": "sends", "receive": "receives"}
 _MOST_NAMED = 4
@@ -36,6 +40,23 @@ def slow_nic_finding(nic: SlowNic) -> Finding:
     place = Place(nic.host, nic.host_name, nic.nic, nic.address)
     facts = {**_facts(place), "health": nic.health, "direction": nic.direction, "healed": nic.healed}
     return Finding("slow_nic", f"NIC {_nic(place)} {speed}", details=[detail], facts=facts)
+
+
+def listed_of(monitor: Mapping[str, Any]) -> list[Listed]:
+    """Returns the entries of the job's list for the slow NICs and paths in a monitor's status."""
+    found = []
+    for nic in monitor.get("slow", ()):
+        speed = "is dead" if nic["health"] == 0 else speed_text(nic["health"], nic.get("direction", "both"))
+        text = f"NIC {nic['nic']} of {nic['host_name']} {speed}"
+        if nic.get("healed"):
+            text += "; the job is healed around it"
+        elif nic.get("avoided"):
+            text += "; traffic is steered away from it"
+        elif not nic["avoidable"]:
+            text += "; no plan can avoid it, because the job uses no faster NIC on that host"
+        found.append(Listed("slow_nic", "fault", text, nic["host_name"], nic["nic"]))
+    causes = msgspec.convert(monitor.get("causes", ()), list[Cause])
+    return found + [Listed("slow_link", "fault" if cause_finding(c) else "note", cause_text(c)) for c in causes]
 
 
 def cause_finding(cause: Cause) -> Finding | None:

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import msgspec
 
-from theseus_py.diagnosis.evidence import Call, Evidence
-from theseus_py.diagnosis.job import Actor, Communicator, Finding, Job, call_text, names_of
+from theseus_py.diagnosis.evidence import Evidence
+from theseus_py.diagnosis.job import Actor, Communicator, Finding, Job
 from theseus_py.diagnosis.lateness import is_undecided, late_ranks
+from theseus_py.diagnosis.mismatch import mismatch_in
 from theseus_py.diagnosis.network import cause_finding, cause_text, slow_nic_finding
 from theseus_py.diagnosis.waits import HANG_SECONDS, WaitGraph
+from theseus_py.finding import VERDICT_KINDS, WAIT_KINDS
+from theseus_py.finding import Finding as Listed
 
-__all__ = ["Verdict", "judge"]
+__all__ = ["Verdict", "holding_up", "judge"]
 
 _FORMAT_VERSION = 1
 _NOTABLE_SECONDS = 0.1  # a wait without progress for this long may be the start of a hang
@@ -61,13 +63,12 @@ def judge(evidence: Evidence, asked: float = 0.0) -> Verdict:
     `asked`: the seconds since the first look. A healthy job always has waits that have only just begun, so only those
     that were there at the first look leave the verdict undecided.
     """
-    job = Job(evidence)
-    findings = [_failure(each) for each in job.communicators.values() if _failure_of(each)]
-    findings += WaitGraph(job).findings()
+    job = Job(evidence.living())
+    findings = [_failure(each) for each in job.communicators.values() if each.failure]
+    findings += _waits(job)
     if evidence.unanswered:
-        hosts = ", ".join(evidence.unanswered[:8]) + (", ..." if len(evidence.unanswered) > 8 else "")
-        summary = f"no answer from the agent of {hosts}: the host is down or cut off, or its agent is stopped"
-        findings.append(Finding("no_answer", summary, facts={"hosts": list(evidence.unanswered)}))
+        findings.append(_no_answer(evidence))
+    findings += [_of_part(each) for each in evidence.listed if each.severity == "fault" and (each.nic or each.gpu)]
     findings += [slow_nic_finding(each) for each in evidence.slow_nics]
     findings += filter(None, map(cause_finding, evidence.causes))
     findings += late_ranks(job)
@@ -88,29 +89,45 @@ def _notes(evidence: Evidence, job: Job) -> Iterator[str]:
         yield f"{unlisted} ranks were not examined, because their processes have too many communicators."
     for cause in (each for each in evidence.causes if cause_finding(each) is None):
         yield f"{cause_text(cause)}.{' Probes are under way.' if cause.open else ''}"
+    for each in evidence.listed:
+        if each.kind in VERDICT_KINDS:
+            yield f"the first failure: {each.text}."
+        elif each.severity == "note" and each.kind not in WAIT_KINDS:
+            yield f"{each.text}."
     if evidence.unwatched:
         yield f"the NICs were not examined: {evidence.unwatched}."
 
 
-def _failure_of(communicator: Communicator) -> str:
-    return next((member.failure for _, member in communicator.members.values() if member.failure), "")
-
-
 def _failure(communicator: Communicator) -> Finding:
-    """Names the minority of the first request in which the ranks' calls differ, if there is one."""
-    failure = _failure_of(communicator)
-    by_request: dict[int, dict[str, list[tuple[Actor, Call]]]] = defaultdict(lambda: defaultdict(list))
-    for actor, member in communicator.members.values():
-        for call in (each for each in member.calls if each.request):
-            by_request[call.request][call.collective].append((actor, call))
-    for request in sorted(by_request):
-        most, *others = sorted(by_request[request].values(), key=len, reverse=True)
-        if others and len(most) > len(others[0]):
-            actors = [actor for group in others for actor, _ in group]
-            summary = f"{names_of(actors)} made another call than the other ranks of {communicator}"
-            details = [f"{call_text(others[0][0][1])}, instead of {call_text(most[0][1])}.", f"The error: {failure}"]
-            return Finding("mismatch", summary, actors, communicator, details, {"request": request, "error": failure})
-    return Finding("failed", f"{communicator} has failed: {failure}", (), communicator, facts={"error": failure})
+    if (mismatch := mismatch_in(communicator)) and mismatch.actors:
+        return mismatch
+    error = communicator.failure
+    return Finding("failed", f"{communicator} has failed: {error}", (), communicator, facts={"error": error})
+
+
+def _waits(job: Job) -> list[Finding]:
+    """The real NCCL does not compare the ranks' calls, so there a mismatch shows as a hang."""
+    waits = WaitGraph(job).findings()
+    hung = {each.communicator: None for each in waits if each.communicator and not each.communicator.failure}
+    return list(filter(None, map(mismatch_in, hung)))[:1] or waits
+
+
+def holding_up(evidence: Evidence) -> list[Listed]:
+    """Returns the causes of long waits, for the job's list."""
+    waits = _waits(Job(evidence.living()))
+    if evidence.unanswered and any(each.kind == "unreported" for each in waits):
+        waits = [_no_answer(evidence), *(each for each in waits if each.kind != "unreported")]
+    return [each.listed(WAIT_KINDS.get(each.kind, "failure")) for each in waits]
+
+
+def _no_answer(evidence: Evidence) -> Finding:
+    hosts = ", ".join(evidence.unanswered[:8]) + (", ..." if len(evidence.unanswered) > 8 else "")
+    summary = f"no answer from the agent of {hosts}: the host is down or cut off, or its agent is stopped"
+    return Finding("no_answer", summary, facts={"hosts": list(evidence.unanswered)})
+
+
+def _of_part(found: Listed) -> Finding:
+    return Finding(found.kind, found.text, facts={"host": found.host, "nic": found.nic, "gpu": found.gpu})
 
 
 def _finding_data(finding: Finding) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from theseus_py.diagnosis.evidence import Call, Member, Wait
 from theseus_py.diagnosis.job import Actor, Communicator, Finding, Job, call_text, names_of, ranks_text
 
-__all__ = ["HANG_SECONDS", "WaitGraph"]
+__all__ = ["HANG_SECONDS", "WaitGraph", "has_entered"]
 
 HANG_SECONDS = 2.0  # a shorter wait is no finding
 _FOLLOWED_SECONDS = HANG_SECONDS / 2  # a rank may come to its wait later than those that wait for it
@@ -64,7 +64,8 @@ def _last_request(member: Member) -> int:
     return next((call.request for call in reversed(member.calls) if call.request), 0)
 
 
-def _has_entered(member: Member, request: int) -> bool:
+def has_entered(member: Member, request: int) -> bool:
+    """Whether a rank has come to a collective. The numbers of requests wrap around."""
     reached = [_last_request(member), *(wait.request for wait in member.waits if wait.request)]
     return any((each - request) % _REQUEST_IDS < _REQUEST_IDS // 2 for each in reached)
 
@@ -78,12 +79,12 @@ def _implied_waits(communicator: Communicator) -> Iterator[tuple[Actor, Member, 
         return
     last = members[0]
     for member in members:
-        last = last if _has_entered(member, _last_request(last)) else member
+        last = last if has_entered(member, _last_request(last)) else member
     # While an earlier call is under way, the ranks differ only in how far ahead they queue calls.
-    if any(wait.request and _has_entered(last, wait.request) for member in members for wait in member.waits):
+    if any(wait.request and has_entered(last, wait.request) for member in members for wait in member.waits):
         return
     for actor, member in communicator.members.values():
-        ahead = (call for call in member.calls if call.kind in _NEED_ALL and not _has_entered(last, call.request))
+        ahead = (call for call in member.calls if call.kind in _NEED_ALL and not has_entered(last, call.request))
         if not member.waits and (call := next(ahead, None)):
             yield actor, member, Wait(call.age, call.age, call.request)
 
@@ -168,7 +169,7 @@ class WaitGraph:
             if barrier.derives:
                 has_come = any(wait.derives for wait in member.waits)
             else:
-                has_come = barrier.request != 0 and _has_entered(member, barrier.request)
+                has_come = barrier.request != 0 and has_entered(member, barrier.request)
             if actor.is_stopped or not has_come:
                 barrier.lacks[actor] = rank
 
@@ -244,7 +245,7 @@ class WaitGraph:
         barrier = self._first_needed(actor)
         member = barrier.communicator.members[barrier.lacks[actor]][1]
         finding = self._finding("stopped", summary, [actor], barrier)
-        inside = barrier.request and _has_entered(member, barrier.request)
+        inside = barrier.request and has_entered(member, barrier.request)
         finding.details.insert(1, f"It has not {'finished' if inside else 'entered'} {barrier}.")
         return finding
 

@@ -19,7 +19,7 @@ from theseus_py.report.summary import Summary
 
 __all__ = ["KINDS", "chart_of"]
 
-KINDS = ("slow", "healed", "restored", "network", "lost", "joined", "warning")
+KINDS = ("slow", "healed", "restored", "network", "lost", "joined", "found", "cleared", "warning")
 
 _WIDTH, _LEFT, _RIGHT, _TOP, _BOTTOM = 1100, 72, 1088, 10, 220
 _LANES, _LANE = _BOTTOM + 40, 19  # the first lane's middle, and the distance to the next

@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from msgspec.structs import asdict
 
 from theseus_py.report.history import History
 from theseus_py.report.summary import Summary
+from theseus_py.report.times import bus_bandwidth, time_shares
 
 __all__ = ["VERSION", "history_data", "report_data"]
 
@@ -17,18 +19,26 @@ VERSION = 1
 def report_data(summary: Summary) -> dict[str, Any]:
     """Unlike on the page, no list is cut short. What is not known is None."""
     record, saving = summary.record, summary.saving
-    usual = summary.usual if summary.pace.counts_steps else None
+    steps = {"count": summary.steps, "seconds": summary.step_seconds, "estimated": not record.counted_steps}
     saved = {"seconds": saving.seconds, "at_least": saving.at_least, "unmeasured_faults": saving.unknown}
     return {
         "version": VERSION,
         "job": record.job,
+        "outcome": summary.outcome,
+        "cause": summary.cause and asdict(summary.cause),
         "headline": summary.headline(),
         "begin": record.begin,
         "end": record.end,
         "ended": record.ended,
         "repairs": msgspec.to_builtins(summary.repairs),
         "faults": msgspec.to_builtins(summary.faults),
-        "steps": {"count": summary.steps, "seconds": usual.seconds, "estimated": True} if usual else None,
+        "findings": [
+            {**asdict(each.finding), "begin": each.begin, "end": each.end, "cleared": each.cleared}
+            for each in summary.episodes
+        ],
+        "steps": steps if summary.step_time() else None,
+        "time": time_shares(record) or None,
+        "bandwidth": [{**asdict(row), "bus_bandwidth": bus_bandwidth(row)} for row in record.traffic],
         "time_saved": saved if saving.counted else None,
         "waited_for": [{"rank": rank, "host": host, "seconds": seconds} for rank, host, seconds in summary.waited_for],
         "hosts": msgspec.to_builtins(list(record.hosts.values())),

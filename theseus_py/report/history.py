@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from theseus_py.record import Event
 from theseus_py.report import words
 from theseus_py.report.faults import Fault, faults_of
+from theseus_py.report.findings import Episode, episodes_of, without_suspicions
 from theseus_py.report.reader import Record
 
 __all__ = ["Finding", "History", "Run", "node_name"]
@@ -32,12 +33,16 @@ class Run:
     hosts: frozenset[str]
     faults: Sequence[Fault]
     incidents: Sequence[Event]
+    episodes: Sequence[Episode] = ()
 
     @classmethod
     def of(cls, record: Record) -> Run:
         hosts = frozenset(map(_short, record.hosts))
-        incidents = [each for each in record.events if each.what in ("network", "lost") and each.host and not each.nic]
-        return cls(record.job, record.begin, record.end, hosts, faults_of(record)[0], incidents)
+        faults, episodes = faults_of(record)[0], episodes_of(record)
+        events = without_suspicions(record.events, faults, episodes)
+        incidents = [each for each in events if each.what in ("network", "lost") and each.host and not each.nic]
+        of_hosts = [each for each in episodes if each.finding.host and each.finding.severity != "note"]
+        return cls(record.job, record.begin, record.end, hosts, faults, incidents, of_hosts)
 
 
 @dataclass(frozen=True)
@@ -80,6 +85,7 @@ class History:
                 if event.time > since.get(host := _short(event.host), 0):
                     incidents[host, event.what].add(event)
         found = [*(self._of_nic(list(each.values())) for each in faults.values()), *map(_of_host, incidents.values())]
+        found += _of_episodes((each for run in self.runs for each in run.episodes), since)
         self.findings = sorted(found, key=lambda each: (not each.drain, -each.last_seen))
 
     @property
@@ -102,6 +108,18 @@ class History:
             text += f"; not found slow in {words.count(clean, 'later run')} on that host"
         drain = not last.restored or repeats >= _REPEATED_FAULTS
         return Finding(host, last.nic, drain, len(faults), last.end, text)
+
+
+def _of_episodes(episodes: Iterable[Episode], since: Mapping[str, float]) -> Iterator[Finding]:
+    """Only a part's lasting fault drains a host, since a program can make a rank slow or end it."""
+    groups: defaultdict[tuple[str, str, str, str], dict[float, Episode]] = defaultdict(dict)
+    for each in episodes:
+        if each.end > since.get(host := _short(each.finding.host), 0):
+            groups[host, each.finding.nic, each.finding.gpu, each.finding.kind][each.begin] = each
+    for (host, nic, gpu, _), group in groups.items():
+        last = max(group.values(), key=lambda each: each.end)
+        text = f"{words.said(last.finding.text)} ({words.occasions(len(group), last.begin)})"
+        yield Finding(host, nic, bool(nic or gpu) and not last.cleared, len(group), last.end, text)
 
 
 def _of_host(events: set[Event]) -> Finding:

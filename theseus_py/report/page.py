@@ -8,13 +8,14 @@ from collections.abc import Sequence
 from importlib.resources import files
 
 from theseus_common.units import format_duration, format_size
-from theseus_py.record import Schedule
+from theseus_py.record import Bandwidth, Schedule
 from theseus_py.report import words
 from theseus_py.report.chart import chart_of
 from theseus_py.report.grid import FEW_HOSTS, grid_of
 from theseus_py.report.markup import Html, join, tag
 from theseus_py.report.saving import METHOD
 from theseus_py.report.summary import Summary
+from theseus_py.report.times import LABELS, bus_bandwidth, time_shares
 
 __all__ = ["page_of"]
 
@@ -51,20 +52,25 @@ def _main(summary: Summary) -> Html:
         _section("Ranks that others waited for", _waits(summary)),
     )
     beside = len(record.hosts) <= FEW_HOSTS and all(len(host.nics) <= 4 for host in record.hosts.values())
+    outcome, _, cause = summary.outcome_text().partition(": ")
     header = tag(
         "header",
         tag("p.job", "Theseus report on job ", tag("b", words.name(record.job))),
-        tag("h1", summary.headline()),
+        tag(f"h1.{summary.outcome}", outcome.rstrip(".")),
+        *([tag("p.lead", cause[:1].upper() + cause[1:])] if cause else []),
+        tag("p.lead.headline", summary.headline()),
         tag("p.quiet", " · ".join(summary.facts())),
     )
     return tag(
         "main",
         header,
         *([tag("ul.notes", *(tag("li", note) for note in summary.notes()))] if summary.notes() else []),
+        *_time(summary),
         _figures(summary),
         *([_section("What to repair", _repairs(summary))] if summary.repairs else []),
         _section("Step time" if summary.pace.counts_steps else "Time to send 1 GB from each host", chart_of(summary)),
         tag("div.pair", hosts, waits) if beside else join([hosts, waits]),
+        *([_section("Bandwidth by communicator", _bandwidths(record.traffic))] if record.traffic else []),
         _section("Events", _events(summary)),
         _section("Schedules and libraries, as last used", _schedules(record.schedules)),
         tag(
@@ -80,14 +86,37 @@ def _section(title: str, content: Html) -> Html:
     return tag("section", tag("h2", title), content)
 
 
+def _time(summary: Summary) -> list[Html]:
+    parts, explanations = [], summary.explanations()
+    if shares := time_shares(summary.record).items():
+        bars = (tag(f"i.{key}", style=f"width:{100 * share:.1f}%") for key, share in shares)
+        labels = (tag(f"span.kind.{key}", f"{words.percent(share)} {LABELS[key]}") for key, share in shares)
+        parts += [tag("div.shares", *bars), tag("p.keys", *labels)]
+    if explanations:
+        parts.append(_table("explanations", (), [(each,) for each in explanations[:_MOST_ROWS]], len(explanations)))
+    return [_section("Where the time went", join(parts))] if parts else []
+
+
+def _bandwidths(traffic: Sequence[Bandwidth]) -> Html:
+    rows = [
+        (
+            words.communicator(row),
+            words.name(row.collective),
+            f"{words.count(row.calls, 'call')} of {format_size(row.bytes // max(1, row.calls))}",
+            format_duration(row.seconds),
+            words.speed(speed) if (speed := bus_bandwidth(row)) else "",
+        )
+        for row in sorted(traffic, key=lambda row: -row.seconds)[:_MOST_ROWS]
+    ]
+    headings = "Communicator", "Collective", "Timed, with the mean size", "Moving data", "Bus bandwidth"
+    return _table("bandwidths", headings, rows, len(traffic))
+
+
 def _figures(summary: Summary) -> Html:
     def figure(kind: str, label: str, value: str, remark: str) -> Html:
         return tag(f"div.figure.{kind}", tag("span", label), tag("strong", value), tag("small", remark))
 
-    usual, pace = summary.usual, summary.pace
-    step = ("not known", "the record counts no steps")
-    if usual is not None and pace.counts_steps:
-        step = (format_duration(usual.seconds), f"over {summary.steps:,} steps")
+    step = summary.step_time() or ("not known", "the record counts no steps")
     urgent = sum(summary.is_slow(faults[-1]) for faults in summary.by_nic.values())
     slow = sum(span.end - span.begin for period in summary.periods for span in period.spans)
     share = f"{words.percent(slow / summary.seconds)} of the run" if slow else "none was found"
@@ -153,7 +182,7 @@ def _schedules(schedules: Sequence[Schedule]) -> Html:
         return tag("p.quiet", "The record names no schedules.")
     rows = [
         (
-            f"{words.name(row.communicator)} ({words.count(row.ranks, 'rank')})",
+            words.communicator(row),
             words.name(row.collective),
             " to ".join(dict.fromkeys(map(format_size, (row.from_bytes, row.to_bytes)))),
             tag("code", words.name(row.schedule)),
@@ -167,7 +196,7 @@ def _schedules(schedules: Sequence[Schedule]) -> Html:
 def _events(summary: Summary) -> Html:
     events = sorted(summary.record.events, key=lambda event: event.time)
     if not events:
-        return tag("p.quiet", "Nothing happened.")
+        return tag("p.quiet", "The record has no events.")
     rows = [
         (words.moment(event.time), tag(f"span.kind.{event.what}", event.what), words.said(event.text))
         for event in reversed(events[-_MOST_ROWS:])

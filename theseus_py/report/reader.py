@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import math
 import os
 import re
 from array import array
@@ -14,7 +15,20 @@ from typing import get_args
 import msgspec
 
 from theseus_common.files import decode_text, naming, unicode_encoding
-from theseus_py.record import VERSION, AnyLine, End, Event, Header, Host, Hosts, Sample, Schedule, Schedules
+from theseus_py.record import (
+    VERSION,
+    AnyLine,
+    Bandwidth,
+    End,
+    Event,
+    Header,
+    Host,
+    Hosts,
+    Sample,
+    Schedule,
+    Schedules,
+    Traffic,
+)
 
 __all__ = ["Reader", "Record", "job_of", "newest_record", "read", "written"]
 
@@ -43,6 +57,8 @@ class Record:
 
     samples: time, seconds, steps (NaN: not known), waiting and host_bytes of one sample after the other
     earlier_steps: those that no sample has
+    counted_steps: those of the whole run, by the program; 0: the samples' steps are guesses
+    timed: seconds, waiting and late, summed over the samples that know all three
     waited_for: seconds by rank and host
     absences: the time, a host, and whether it then left the job or came back
     switches: when ranks began to run the plans of another healing map
@@ -61,6 +77,10 @@ class Record:
     events: list[Event] = field(default_factory=list)
     samples: array[float] = field(default_factory=lambda: array("d"))
     earlier_steps: int = 0
+    counted_steps: int = 0
+    succeeded: bool = False
+    timed: tuple[float, float, float] = (0.0, 0.0, 0.0)
+    traffic: tuple[Bandwidth, ...] = ()
     waited_for: defaultdict[tuple[int, str], float] = field(default_factory=lambda: defaultdict(float))
     schedules: tuple[Schedule, ...] = ()
     absences: list[tuple[float, str, bool]] = field(default_factory=list)
@@ -163,12 +183,11 @@ class Reader:
     def _take(self, line: AnyLine, number: int) -> None:
         record = self._record
         if isinstance(line, Sample):
-            steps = float("nan") if line.steps is None else line.steps
-            record.samples.extend((line.time, line.seconds, steps, line.waiting, line.host_bytes))
-            record.earlier_steps += line.earlier_steps
-            record.begin = min(record.begin, line.time - line.seconds)
-            for rank, host, seconds in line.waited_for:
-                record.waited_for[rank, host] += seconds
+            self._take_sample(line)
+        elif isinstance(line, Traffic):
+            record.traffic = line.rows
+        elif isinstance(line, End):
+            record.succeeded, record.counted_steps = line.succeeded, max(line.counted_steps, record.counted_steps)
         elif isinstance(line, Event):
             record.events.append(line)
         elif isinstance(line, Hosts):
@@ -185,6 +204,21 @@ class Reader:
             self._take_header(line, number)
         record.ended = isinstance(line, End) or (record.ended and not isinstance(line, (Header, Sample)))
         record.begin, record.end = min(record.begin, line.time), max(record.end, line.time)
+
+    def _take_sample(self, line: Sample) -> None:
+        record = self._record
+        if line.counted_steps and not record.counted_steps:  # the guesses before it may have taken layers for steps
+            record.samples[2::5] = array("d", [math.nan]) * (len(record.samples) // 5)
+        steps = math.nan if line.steps is None else line.steps
+        record.samples.extend((line.time, line.seconds, steps, line.waiting, line.host_bytes))
+        record.earlier_steps += line.earlier_steps
+        record.counted_steps = line.counted_steps
+        record.begin = min(record.begin, line.time - line.seconds)
+        if line.late is not None:
+            timed, waiting, late = record.timed
+            record.timed = timed + line.seconds, waiting + line.waiting, late + line.late
+        for rank, host, seconds in line.waited_for:
+            record.waited_for[rank, host] += seconds
 
     def _take_header(self, header: Header, number: int) -> None:
         record = self._record
@@ -301,9 +335,14 @@ def _why_absurd(line: AnyLine, latest: float) -> str:
 def _numbers_of(line: AnyLine) -> list[float]:
     if isinstance(line, Sample):
         waits = (each for rank, _, seconds in line.waited_for for each in (rank, seconds))
-        return [line.steps or 0, line.earlier_steps, line.waiting, line.host_bytes, *waits]
+        steps = line.steps or 0, line.earlier_steps, line.counted_steps
+        return [*steps, line.late or 0, line.waiting, line.host_bytes, *waits]
     if isinstance(line, Event):
-        return [line.speed or 0, line.rank or 0]
+        return [line.speed or 0, line.rank or 0, (line.finding.cost or 0) if line.finding else 0]
+    if isinstance(line, End):
+        return [line.counted_steps]
+    if isinstance(line, Traffic):
+        return [each for row in line.rows for each in (row.ranks - 1, row.calls, row.bytes, row.seconds)]
     if isinstance(line, Hosts):
         return [each for host in line.hosts for each in (host.ranks, *(nic.speed for nic in host.nics))]
     if isinstance(line, Schedules):

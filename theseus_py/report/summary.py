@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
 from theseus_common.units import format_duration
+from theseus_py.finding import VERDICT_KINDS, WAIT_KINDS, Finding, Key, worst_first
 from theseus_py.record import Event
 from theseus_py.report import words
 from theseus_py.report.faults import Fault, faults_of
+from theseus_py.report.findings import Episode, episodes_of, without_suspicions
 from theseus_py.report.history import History
 from theseus_py.report.pace import Pace
 from theseus_py.report.reader import Record
@@ -18,6 +22,14 @@ from theseus_py.report.saving import estimate
 
 __all__ = ["Repair", "Summary"]
 
+_OUTCOMES = {
+    "succeeded": "The job succeeded",
+    "failed": "The job failed",
+    "terminated": "The job was stopped from outside",
+    "waiting": "The job was waiting when last heard of",
+    "ended": "The job ended, and no failure was recorded",
+    "unfinished": "The job is running, or its agents were stopped with it",
+}
 _REASONS_SHOWN = 8
 _IDLE_SECONDS, _IDLE_STEPS = 30.0, 10
 
@@ -41,6 +53,9 @@ class Summary:
         self.record, self._history = record, history or History([])
         self.pace = Pace(record)
         self.faults, self.periods = faults_of(record)
+        self.episodes = episodes_of(record)
+        self._events = without_suspicions(record.events, self.faults, self.episodes)
+        self._lasting = worst_first(each.finding for each in self.episodes if not each.cleared)
         self.saving = estimate(self.periods, self.pace, record.hosts)
         self.usual = self.pace.usual(np.arange(len(self.pace.end)))
         self.by_nic: dict[tuple[str, str], list[Fault]] = defaultdict(list)
@@ -49,7 +64,7 @@ class Summary:
         earlier = [
             Repair(each.subject, f"in an earlier run, {each.text}", each.drain) for each in self._history.findings
         ]
-        repairs = self._nic_repairs() + _other_repairs(record.events) + earlier
+        repairs = self._listed_repairs() + self._nic_repairs() + _other_repairs(self._events) + earlier
         self.repairs = sorted(repairs, key=lambda each: not each.urgent)
         waits = ((rank, host, seconds) for (rank, host), seconds in record.waited_for.items() if seconds > 0)
         self.waited_for = sorted(waits, key=lambda each: -each[2])
@@ -60,7 +75,58 @@ class Summary:
 
     @property
     def steps(self) -> int:
-        return round(float(self.pace.steps.sum())) + self.record.earlier_steps
+        return self.record.counted_steps or round(float(self.pace.steps.sum())) + self.record.earlier_steps
+
+    @property
+    def step_seconds(self) -> float | None:
+        return self.usual.seconds if self.usual is not None and self.pace.counts_steps else None
+
+    def step_time(self) -> tuple[str, str] | None:
+        """The usual time of a step, and their number."""
+        if self.step_seconds is None and not self.record.counted_steps:
+            return None
+        guess = "" if self.record.counted_steps else " (a guess from the calls)"
+        seconds = "not known" if self.step_seconds is None else format_duration(self.step_seconds)
+        return seconds, f"over {words.count(self.steps, 'step')}{guess}"
+
+    @property
+    def cause(self) -> Finding | None:
+        """The failure or the wait from which the job has not recovered."""
+        causes = (each for kinds in (VERDICT_KINDS, WAIT_KINDS) for each in self._lasting if each.kind in kinds)
+        return None if self.record.succeeded else next(causes, None)
+
+    @property
+    def outcome(self) -> str:
+        """One of the keys of _OUTCOMES."""
+        if (cause := self.cause) is None:
+            return "succeeded" if self.record.succeeded else "ended" if self.record.ended else "unfinished"
+        return "terminated" if cause.kind == "terminated" else "failed" if cause.kind in VERDICT_KINDS else "waiting"
+
+    def outcome_text(self) -> str:
+        return _OUTCOMES[self.outcome] + (f": {words.said(self.cause.text)}." if self.cause else ".")
+
+    def explanations(self) -> list[str]:
+        """The findings that are no fault, the longest first."""
+        groups = [each for each in self._by_finding() if each[-1].finding.severity == "note"]
+        return [_episodes_text(each) for each in groups]
+
+    def _by_finding(self) -> list[list[Episode]]:
+        """The episodes of each finding, without those that the outcome tells."""
+        groups: dict[Key, list[Episode]] = defaultdict(list)
+        has_cause = self.cause is not None
+        for each in self.episodes:
+            if each.cleared or not has_cause or each.finding.kind not in (*VERDICT_KINDS, *WAIT_KINDS):
+                groups[each.finding.key].append(each)
+        return sorted(groups.values(), key=lambda group: sum(each.begin - each.end for each in group))
+
+    def _listed_repairs(self) -> list[Repair]:
+        lost = {(event.host, (event.rank,)) for event in self._events if event.what == "lost"}  # these have a repair
+        return [
+            Repair(words.name(last.host) or "The job", _episodes_text(group), _is_urgent(group[-1]))
+            for group in self._by_finding()
+            if (last := group[-1].finding).severity != "note"
+            and not (last.kind == "died" and (last.host, last.ranks) in lost)
+        ]
 
     def is_slow(self, fault: Fault) -> bool:
         """Whether the fault lasts to the end of the record."""
@@ -78,18 +144,16 @@ class Summary:
         return [
             *([", ".join(sizes)] if hosts else []),
             f"{format_duration(self.seconds)} from {words.moment(record.begin, '%Y-%m-%d %H:%M:%S %Z')}",
-            "ended" if record.ended else f"no end recorded by {words.moment(record.end)}",
+            f"{'ended' if record.ended else 'last heard of'} at {words.moment(record.end)}",
         ]
 
-    def headline(self) -> str:
-        """What happened, in a sentence or two."""
-        kinds = Counter(event.what for event in self.record.events if not _is_avoidance(event))
+    def _slow_nics_text(self, kinds: Mapping[Any, int]) -> str:
         nics, healed = len(self.by_nic), sum(fault.healed is not None for fault in self.faults)
         if not nics and self.record.switches:
             did = "healed around" if kinds["healed"] else "tried to avoid"
             said = f"The job {did} something slow, but no NIC was proved to be the cause."
         elif not nics:
-            said = "No NIC was found slow."
+            said = ""
         else:
             subject = f"{nics:,} NICs were" if nics > 1 else f"{_nic_name(self.faults[0])} was"
             if healed == len(self.faults):
@@ -100,6 +164,17 @@ class Summary:
                 said = f"{subject} slow, and traffic was steered away; the gain was not measured."
             else:
                 said = f"{subject} slow, and the job was not seen to avoid {'them' if nics > 1 else 'it'}."
+        return said
+
+    def headline(self) -> str:
+        """What slowed the job, in a sentence or two."""
+        kinds = Counter(event.what for event in self._events if not _is_avoidance(event))
+        said = self._slow_nics_text(kinds)
+        faults = worst_first(each[-1].finding for each in self._by_finding() if each[-1].finding.severity == "fault")
+        if faults:
+            more = f", and {words.count(len(faults) - 1, 'more fault')}" if len(faults) > 1 else ""
+            said += f" Found{more and ' this'}{more}: {words.said(faults[0].text)}."
+        said = said.strip() or "No NIC was found slow."
         if idle := self._idle_at_end():
             said += f" No step finished in the last {format_duration(idle)}."
         if kinds["network"]:
@@ -182,6 +257,20 @@ class Summary:
         if last.healed is None and not last.avoided and self.is_slow(last):
             finding += "; the job is not seen to avoid it"
         return Repair(_nic_name(last), finding, self.is_slow(last))
+
+
+def _is_urgent(episode: Episode) -> bool:
+    return not episode.cleared and episode.finding.severity == "fault"
+
+
+def _episodes_text(group: list[Episode]) -> str:
+    last, total = group[-1], format_duration(round(sum(each.end - each.begin for each in group)))
+    when = f"{'from' if last.cleared else 'since'} {words.moment(last.begin)}"
+    if len(group) > 1:
+        when = f"{len(group):,} times, for {total} in all; last {when}"
+    elif last.cleared:
+        when = f"for {total} {when}"
+    return f"{words.said(last.finding.text)} ({when})"
 
 
 def _is_avoidance(event: Event) -> bool:

@@ -9,11 +9,12 @@ from theseus_common.units import format_duration
 from theseus_py.report import words
 from theseus_py.report.history import History
 from theseus_py.report.summary import Summary
+from theseus_py.report.times import LABELS, bus_bandwidth, time_shares
 
 __all__ = ["history_text", "text_of"]
 
 _REPAIRS = 5
-_RANKS = 3
+_RANKS = _EXPLANATIONS = _BANDWIDTHS = 3
 _SCHEDULES = 4
 _LEAST_WAIT = 0.01  # of the run
 
@@ -25,19 +26,26 @@ def text_of(summary: Summary) -> list[Text]:
     def add(label: str, text: str, style: str = "bold") -> None:
         lines.append(_labelled(label, text, style))
 
-    lines.append(styled((printable(summary.headline()), "bold")))
+    lines += [styled((printable(each), "bold")) for each in (summary.outcome_text(), summary.headline())]
     add("Job", f"{words.name(record.job)}: {'; '.join(summary.facts())}")
+    if shares := time_shares(record):
+        add("Time", ", ".join(f"{words.percent(share)} {LABELS[key]}" for key, share in shares.items()))
     for repair in summary.repairs[:_REPAIRS]:
         label, style = ("Repair", "bold red") if repair.urgent else ("Check", "bold yellow")
         add(label, f"{repair.subject}: {repair.finding}", style)
     if len(summary.repairs) > _REPAIRS:
         add("", f"and {len(summary.repairs) - _REPAIRS:,} more on the page")
+    for text in summary.explanations()[:_EXPLANATIONS]:
+        add("No fault", text)
     if summary.saving.counted or summary.saving.unknown:
         figure, remark = summary.saved()
         add("Time saved", f"{figure} ({remark})")
         add("", "an estimate: a fixed plan without failover would wait for the slowest NIC")
-    if summary.usual is not None and summary.pace.counts_steps:
-        add("Step time", f"{format_duration(summary.usual.seconds)}, over {summary.steps:,} steps")
+    if step := summary.step_time():
+        add("Step time", ", ".join(step))
+    for row in sorted(record.traffic, key=lambda each: -each.seconds)[:_BANDWIDTHS]:
+        if speed := bus_bandwidth(row):
+            add("Bandwidth", f"{words.speed(speed)} in {words.name(row.collective)} on {words.communicator(row)}")
     ranks = [
         f"rank {rank} on {words.name(host)} ({format_duration(seconds)})"
         for rank, host, seconds in summary.waited_for[:_RANKS]

@@ -6,8 +6,9 @@ import re
 import time
 
 from theseus_common.units import format_rate
+from theseus_py.record import Bandwidth, Schedule
 
-__all__ = ["count", "level", "moment", "name", "occasions", "percent", "said", "speed"]
+__all__ = ["communicator", "count", "level", "moment", "name", "occasions", "percent", "said", "speed"]
 
 _DATED = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC: (healed: )?")
 
@@ -19,12 +20,17 @@ def name(text: str, longest: int = 100) -> str:
 
 def said(text: str) -> str:
     """An event's line without its time and kind, which the report shows beside it."""
-    return name(_DATED.sub("", text), 400)
+    return name(_DATED.sub("", text), 600)
 
 
 def count(number: int, noun: str) -> str:
     """1 host, 1,024 hosts."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def communicator(row: Bandwidth | Schedule) -> str:
+    """Its name and size."""
+    return f"{name(row.communicator)} ({count(row.ranks, 'rank')})"
 
 
 def moment(seconds: float, form: str = "%Y-%m-%d %H:%M:%S") -> str:

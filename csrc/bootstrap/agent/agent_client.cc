@@ -41,7 +41,8 @@ enum Kind : uint32_t {
   kKeptLog = 12,
   kCallPage = 13,
   kFormerLog = 14,
-  kNews = 15
+  kNews = 15,
+  kDiagnosis = 16
 };
 constexpr uint32_t kRankRole = 0;
 constexpr size_t kListsKept = 16;
@@ -80,6 +81,7 @@ struct AgentClient::Impl {
   Fd log;
   uint64_t log_generation = 0;
   Trouble trouble;
+  std::string diagnosis;
 
   // The watch thread's own.
   EventLoop* loop = nullptr;
@@ -213,7 +215,7 @@ void AgentClient::Impl::try_connect() {
   WireWriter hello;
   hello.number(kVersion).number(static_cast<uint32_t>(getpid())).number(kRankRole).number(nonce).text(job).text(host);
   send(kHello, hello.take(), flow_page.get());
-  if (call_page.valid()) send(kCallPage, WireWriter().number(uint32_t{kNews}).take(), call_page.get());
+  if (call_page.valid()) send(kCallPage, WireWriter().number(uint32_t{kDiagnosis}).take(), call_page.get());
   if (former_log.valid()) send(kFormerLog, WireWriter().text(former_folder).take(), former_log.get());
   if (log.valid()) send(kKeptLog, "", log.get());  // only this thread changes it
   if (!standing.empty()) send(kStanding, standing);
@@ -277,6 +279,7 @@ void AgentClient::Impl::lose(const std::string& why) {
   for (auto& [ticket, each] : pending) each.no_agent_ns = after(kNoAgentSeconds);
   const std::lock_guard lock(mutex);
   connected = false;
+  diagnosis.clear();
 }
 
 void AgentClient::Impl::take(AgentFrame frame) {
@@ -284,6 +287,11 @@ void AgentClient::Impl::take(AgentFrame frame) {
   if (frame.kind == kResult) return result(frame);
   if (frame.kind == kTrouble) return take_trouble(frame);
   if (frame.kind == kNews) return tell_user(WireReader(frame.payload).text());
+  if (frame.kind == kDiagnosis) {
+    const std::lock_guard lock(mutex);
+    diagnosis = WireReader(frame.payload).text();
+    return;
+  }
   if (frame.kind == kMembers) {
     const std::lock_guard lock(mutex);
     contact.members = std::move(frame.payload);
@@ -426,6 +434,11 @@ uint64_t AgentClient::log_generation() const {
 AgentClient::Trouble AgentClient::trouble() const {
   const std::lock_guard lock(impl_->mutex);
   return impl_->trouble;
+}
+
+Status AgentClient::timeout(const std::string& message) const {
+  const std::lock_guard lock(impl_->mutex);
+  return Status::timeout(impl_->diagnosis.empty() ? message : message + "; diagnosis: " + impl_->diagnosis);
 }
 
 AgentClient::Contact AgentClient::contact() const {

@@ -64,6 +64,8 @@ class AgentClient {
   };
   // The problem that the agent has reported, or why there is no agent.
   Trouble trouble() const;
+  // The error of a call that has waited too long, with what the agents have found to hold the job up.
+  Status timeout(const std::string& message) const;
 
  private:
   AgentClient();

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from theseus_py import _core
+from theseus_py.agent.ipc.process import ProcessState
 from theseus_py.diagnosis.evidence import HISTORY_SECONDS, Call, Member, Process, Sample, Wait
+from theseus_py.diagnosis.failure import is_error
 
 __all__ = ["SAMPLE_SECONDS", "CallWatch", "Rank"]
 
 SAMPLE_SECONDS = 0.5
 _CALLS_PER_SLOT = 32  # CallSlot::kCalls
+_HEARTBEAT_NS = 500_000_000  # a living process has several in this time
 _PROFILED = b"nccl:"  # Watched::kIdPrefix
 
 
@@ -31,7 +33,11 @@ class CallWatch:
     def __init__(self, descriptor: int, pid: int) -> None:
         """Maps the page. Raises InvalidArgument if it is none."""
         self._page = _core.CallPage(descriptor)
-        self._pid = pid
+        self._pid, self._state = pid, ProcessState(pid)
+        self._disconnected_at = 0
+        self._status: int | None = None
+        self.errors = 0  # how often `ranks` has seen a newer error of a communicator
+        self._error_at = 0
         self.host_name = _text(self._page.read()["host_name"])
         self._read = 0  # the page's sum, which falls when a communicator is destroyed
         self._waited = 0
@@ -45,18 +51,44 @@ class CallWatch:
         """Returns the time, the ns that the process has waited in calls, and its calls."""
         return self._counters(time.monotonic_ns())
 
+    @property
+    def steps(self) -> int:
+        """Those that the program has counted."""
+        return self._page.steps
+
+    def tally(self, index: int) -> int:
+        """Returns how many calls of one kind, type and size the process has made."""
+        return self._page.tally(index)
+
+    def disconnect(self) -> None:
+        """Notes that the process has closed its socket. The page stays readable."""
+        self._disconnected_at, self._status = time.monotonic_ns(), self._state.exit_status()
+
+    def has_ended(self) -> bool:
+        """A process also disconnects to join another job, or to replace its agent. Its heartbeat then goes on."""
+        return bool(self._disconnected_at >= self._page.read()["heartbeat_ns"])
+
+    def exit_status(self) -> int | None:
+        """Returns that of an ended process, or minus its signal."""
+        if self._status is None:
+            self._status = self._state.exit_status()
+        return self._page.exit_status if self._status is None and self._page.exit_status >= 0 else self._status
+
     def ranks(self) -> set[Rank]:
         """Returns its ranks in the communicators that have not failed."""
-        slots = [each for each in self._page.read()["slots"] if 0 <= each["rank"] < each["ranks"]]
+        slots = [each for each in self._page.read(with_closed=True)["slots"] if 0 <= each["rank"] < each["ranks"]]
+        error_at = max((each["ended_ns"] for each in slots if is_error(_text(each["failure"]))), default=0)
+        if error_at > self._error_at:
+            self.errors, self._error_at = self.errors + 1, error_at
         failed = {each["communicator"] for each in slots if each["failure"]}
-        working = (each for each in slots if each["communicator"] not in failed)
+        working = (each for each in slots if each["communicator"] not in failed and not each["closed"])
         return {Rank(_text(each["communicator"]), each["rank"], each["ranks"]) for each in working}
 
-    def last_calls(self) -> list[tuple[int, tuple[str, str, int]]]:
-        """Returns the order of each call on the page, with its kind, type and count."""
+    def last_calls(self) -> list[tuple[int, tuple[str, int, int]]]:
+        """Returns the order of each call on the page, with its kind, the index of its tally, and its count."""
         slots = self._page.read()["slots"]
         return [
-            (each["order"], (each["kind"], each["dtype"], each["count"])) for slot in slots for each in slot["calls"]
+            (each["order"], (each["kind"], each["tally"], each["count"])) for slot in slots for each in slot["calls"]
         ]
 
     def _counters(self, now: int) -> tuple[int, int, int]:
@@ -66,7 +98,9 @@ class CallWatch:
 
     def report(self, now: int) -> Process:
         """Returns the state of the process."""
-        page = self._page.read()
+        page, has_ended = self._page.read(with_closed=True), self.has_ended()
+        # A dying process may take seconds to free its GPU, and closes its sockets only then.
+        ended_at = min(self._disconnected_at, page["heartbeat_ns"] + _HEARTBEAT_NS)
         # A rank has a second slot for the transfers of its process group.
         slots: dict[tuple[bytes, int], list[dict[str, Any]]] = {}
         for slot in page["slots"]:
@@ -77,9 +111,11 @@ class CallWatch:
             self._pid,
             tuple(_member(each, now) for each in slots.values()),
             tuple(Sample(_age(at, now), round(waited / 1e9, 4), calls) for at, waited, calls in samples),
-            stopped=_is_stopped(self._pid),
+            stopped=self._state.is_stopped(),
             silent=_age(page["heartbeat_ns"], now),
             unlisted=page["unlisted"],
+            ended=_age(ended_at, now) if has_ended else None,
+            status=self.exit_status() if has_ended else None,
         )
 
 
@@ -106,6 +142,8 @@ def _member(slots: list[dict[str, Any]], now: int) -> Member:
         tuple(waits),
         _text(b"".join(slot["failure"] for slot in slots)),
         first["communicator"].startswith(_PROFILED),
+        max((_age(slot["ended_ns"], now) for slot in slots if slot["ended_ns"]), default=None),
+        all(slot["closed"] for slot in slots),
     )
 
 
@@ -115,11 +153,3 @@ def _age(at: int, now: int) -> float:
 
 def _text(raw: bytes) -> str:
     return raw.decode(errors="replace")
-
-
-def _is_stopped(pid: int) -> bool:
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-    except OSError:
-        return False  # it is in another pid namespace; its heartbeat still tells
-    return text[text.rindex(")") + 2] in "Tt"

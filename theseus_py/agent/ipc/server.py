@@ -52,7 +52,8 @@ class Client:
         self.greeted = False
         self.flow_page: int | None = None
         self.calls: CallWatch | None = None
-        self.knows_news = False
+        self.highest_kind = 0  # of the frames that it knows, if it has said so
+        self.diagnosis = ""
         self.reports = Reports()
         self.waits: list[dict[str, Any]] = []
         self.standing: Standing | None = None
@@ -66,6 +67,11 @@ class Client:
     def send_result(self, ticket: int, code: int, sentence: str) -> None:
         """Answers an append."""
         self.send(Kind.RESULT, Packer().u64(ticket).u32(code).text(sentence).take())
+
+    def send_diagnosis(self, text: str) -> None:
+        if text != self.diagnosis and self.highest_kind >= Kind.DIAGNOSIS:
+            self.diagnosis = text
+            self.send(Kind.DIAGNOSIS, Packer().text(text).take())
 
     def send(self, kind: int, payload: bytes, descriptor: int | None = None) -> None:
         """Queues a frame with a duplicate of `descriptor`. The caller keeps the original."""
@@ -232,6 +238,8 @@ class Server:
             return
         self.clients.discard(client)
         client.close()
+        if client.calls is not None:
+            client.calls.disconnect()
         if client.greeted:
             self._handler.leave(client)
 
@@ -290,7 +298,7 @@ class Server:
             self._handler.former_log(frame.descriptor, Unpacker(frame.payload).text())
 
     def _call_page(self, client: Client, frame: Frame) -> None:
-        client.knows_news = bool(frame.payload) and Unpacker(frame.payload).u32() >= Kind.NEWS
+        client.highest_kind = Unpacker(frame.payload).u32() if frame.payload else 0
         if client.role == Role.RANK and frame.descriptor is not None:
             with contextlib.suppress(TheseusError):  # of another build: `theseus diagnose` then misses these ranks
                 client.calls = CallWatch(frame.descriptor, client.pid)

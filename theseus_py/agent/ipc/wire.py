@@ -23,6 +23,7 @@ sides check the other's user id (SO_PEERCRED) before anything else.
                  frame that the rank knows. A rank disconnects at any other.
     TROUBLE  <-  to ranks, when it changes: text why the job has lost its healing, text any other warning; empty: none
     NEWS     <-  to one rank of the job: text that it prints
+    DIAGNOSIS <- to ranks, when it changes: text what holds the job up, for the error of a timeout; empty: nothing
 """
 
 from __future__ import annotations
@@ -81,6 +82,7 @@ class Kind(enum.IntEnum):
     CALL_PAGE = 13
     FORMER_LOG = 14
     NEWS = 15
+    DIAGNOSIS = 16
 
 
 class Role(enum.IntEnum):

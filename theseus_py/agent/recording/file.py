@@ -54,7 +54,10 @@ def prune(folder: Path, now: float) -> None:
 
 
 class RecordFile:
-    """Appends lines. While that fails they wait in memory, and `problem` says why."""
+    """Appends lines. While that fails they wait in memory, and `problem` says why.
+
+    They also wait there while another host's copy of the record is in the same folder.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -67,8 +70,15 @@ class RecordFile:
         self._waiting = bytearray()
         self._changed = threading.Condition()
         self._is_closed = False
+        self._other = ""
+        self._stands_by_for: Path | None = None
         self._thread = threading.Thread(target=self._run, name="record", daemon=True)
         self._thread.start()
+
+    @property
+    def in_use(self) -> Path:
+        """Where the record is to be read."""
+        return self._stands_by_for or self.path
 
     @property
     def hangs(self) -> bool:
@@ -86,6 +96,14 @@ class RecordFile:
         with self._changed:
             self._waiting += line + b"\n"
             if not self.problem:
+                self._changed.notify()
+
+    def defer_to(self, name: str) -> None:
+        """Keeps no file while the folder has the record of this name. With none, the whole file is written again."""
+        name = name if name != self.path.name and _OURS.fullmatch(name) and os.sep not in name else ""
+        with self._changed:
+            if name != self._other:
+                self._other = name
                 self._changed.notify()
 
     def finish(self) -> None:
@@ -109,15 +127,21 @@ class RecordFile:
         self._is_read.set()
         with contextlib.suppress(OSError):
             prune(self.path.parent, time.time())
-        is_last = False
+        is_last, other = False, ""
         while not is_last:
             self._busy_since = math.inf
             with self._changed:
-                if not self._is_closed and (self.problem or not self._waiting):
+                is_idle = self.problem or self._stands_by_for or not self._waiting
+                if not self._is_closed and is_idle and other == self._other:
                     self._changed.wait(_RETRY_SECONDS if self.problem else None)
-                data, is_last = bytes(self._waiting), self._is_closed
+                other, is_last = self._other, self._is_closed
             self._busy_since = time.monotonic()
             try:
+                if self._stands_by(other):
+                    self.problem = ""
+                    continue
+                with self._changed:
+                    data = bytes(self._waiting)
                 self._write(data)
             except OSError as error:
                 self.problem = f"{self.path} cannot be written ({error.strerror})"
@@ -126,6 +150,20 @@ class RecordFile:
                 self.problem = ""
                 del self._waiting[: len(data)]
         self._busy_since = math.inf
+
+    def _stands_by(self, other: str) -> bool:
+        """Moves the file into memory if the other copy is there."""
+        is_there = bool(other) and self.path.with_name(other).is_file()
+        if is_there and self._stands_by_for is None:
+            written = self._header
+            with contextlib.suppress(FileNotFoundError):
+                written = self.path.read_bytes()[: self._size]
+                self.path.unlink()
+            self._size, self._header = None, b""
+            with self._changed:
+                self._waiting[:0] = written
+        self._stands_by_for = self.path.with_name(other) if is_there else None
+        return is_there
 
     def _write(self, data: bytes) -> None:
         """Closes the file each time, which shows the lines to other hosts of a network file system.

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import msgspec
 
+from theseus_py.finding import Finding
 from theseus_py.record import Nic, Schedule
 
 __all__ = ["START", "Lines", "Mark", "Message", "Names", "Over", "Process", "Pulse", "Tell"]
 
 Mark = tuple[float, int]  # a line's place in the record (history.py)
 START: Mark = (0.0, 0)
+_IDLE_BYTES = 4096  # a second, for keep-alives
 
 
 class Process(msgspec.Struct, frozen=True, array_like=True):
@@ -42,6 +44,15 @@ class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     schedules: tuple[Schedule, ...] | None = None  # None: as before
     earlier_steps: float = 0.0  # in all, before `steps` was known
     relieved: tuple[int, ...] = ()  # the ids of its slow NICs whose traffic has moved to its others
+    findings: tuple[Finding, ...] = ()  # what the host knows by itself
+    counted_steps: int = 0  # in all, by the program; 0: `steps` is a guess
+    failures: int = 0  # so far: errors of communicators, and ends of processes without status 0
+    succeeded: bool = False  # all its processes have exited with status 0
+    file: str = ""  # the name of its record, unless that cannot be written
+
+    @property
+    def is_sending(self) -> bool:
+        return self.sent > _IDLE_BYTES
 
 
 class Lines(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -53,10 +64,11 @@ class Lines(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Names(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """From the leader: the name of each member."""
+    """From the leader: the name of each member, and the record that serves all hosts which see it."""
 
     digest: int
     names: dict[str, str]
+    file: str = ""
 
 
 class Tell(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -67,6 +79,9 @@ class Tell(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 class Over(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """From the leader, after the last line: no host has a process any more."""
+
+    succeeded: bool = False
+    counted_steps: int = 0
 
 
 Message = Pulse | Lines | Names | Tell | Over

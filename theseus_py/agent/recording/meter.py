@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable
 from typing import Any
 
 from theseus_py import _core
+from theseus_py.agent.ipc.calls import CallWatch
 from theseus_py.agent.ipc.server import Client
+from theseus_py.agent.ipc.wire import Kind
 from theseus_py.agent.recording.messages import Process
 from theseus_py.agent.recording.steps import StepLearner
 from theseus_py.errors import TheseusError
@@ -17,6 +19,8 @@ from theseus_py.healing.layout import NicInfo, inventory_of, nics_of
 
 __all__ = ["Meter"]
 
+_MOST_ENDED = 64  # processes whose pages are kept
+_PACE_READINGS = 8
 _FLOWS_PER_READ = 256  # with more flows, the pages are read less often
 _LEARN_SECONDS = 1.0, 5.0  # the first process is looked at within this time, and a successor within that
 
@@ -56,8 +60,9 @@ class _Flows:
 class _Watched:
     """One process."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, first_step: int) -> None:
         assert client.calls is not None
+        self.first_step = first_step  # the steps of the processes that the job had before a restart
         self.client, self.page = client, client.calls
         self.flows = _Flows(client.flow_page)
         self.rank = -1
@@ -108,19 +113,79 @@ class Meter:
         self.steps: float | None = None
         self.earlier_steps = 0.0  # those before `steps` was known
         self.steps_in_all = 0.0
+        self.counted_steps = 0  # by the program; 0: the others are guesses
+        self._tally: tuple[int, int] | None = None  # the index and the last reading of the one that marks steps
+        self._paces: deque[tuple[float, float]] = deque(maxlen=_PACE_READINGS)  # when `steps_in_all` rose, and to what
+        self._left: list[_Watched] = []  # that have disconnected since the last measurement
+        self._ended: deque[_Watched] = deque(maxlen=_MOST_ENDED)
+        self._ended_failures = 0
         self._measured_at = time.monotonic()
 
     def follow(self, clients: Iterable[Client]) -> None:
         """Notes which processes there are."""
-        self._watched = {each: self._watched.get(each) or _Watched(each) for each in clients if each.calls is not None}
+        clients = [each for each in clients if each.calls is not None]
+        self._left += [self._watched.pop(each) for each in self._watched.keys() - set(clients)]
+        for client in (each for each in clients if each not in self._watched):
+            same = [each for each in (*self._left, *self._ended) if each.client.nonce == client.nonce]
+            beside = next(iter([*same, *self._watched.values()]), None)
+            self._watched[client] = _Watched(client, beside.first_step if beside else self._program_steps())
         if self._counted is None or self._counted.client not in self._watched:
             self._counted = min(self._watched.values(), key=lambda each: each.client.pid, default=None)
-            known, self._learner = self._learner.calls_per_step, StepLearner()
-            self._learner.calls_per_step = known if self._watched else None
-            self._learn_at = 0.0
+            known, self._learner = self._learner, StepLearner()
+            if self._watched:
+                self._learner.calls_per_step, self._learner.marker = known.calls_per_step, known.marker
+            self._learn_at, self._tally = 0.0, None
+
+    def pages(self) -> list[CallWatch]:
+        """Returns those of the running processes, and of the last that have ended."""
+        ended = [each.page for each in (*self._ended, *self._left) if each.page.has_ended()]
+        return ended + [each.page for each in self._watched.values()]
+
+    @property
+    def failures(self) -> int:
+        """As in a pulse."""
+        return self._ended_failures + sum(each.page.errors for each in self._watched.values())
+
+    @property
+    def has_succeeded(self) -> bool:
+        return bool(self._ended) and not self._watched and all(each.page.exit_status() == 0 for each in self._ended)
+
+    @property
+    def pace(self) -> float | None:
+        """The steps a second, over the last few."""
+        if len(self._paces) < 2:
+            return None
+        (begin, first), (end, last) = self._paces[0], self._paces[-1]
+        return (last - first) / (end - begin)
+
+    def _program_steps(self) -> int:
+        """One rank or all may count them."""
+        everyone = (*self._ended, *self._left, *self._watched.values())
+        return max((each.first_step + steps for each in everyone if (steps := each.page.steps)), default=0)
+
+    def _new_steps(self) -> int | None:
+        """Returns those since the last call; None if they are not known."""
+        before, self.counted_steps = self.counted_steps, self._program_steps()
+        if self.counted_steps:
+            self.steps_in_all, self._tally = self.counted_steps, None
+            if not before:
+                self._paces.clear()
+            return max(0, self.counted_steps - before) if before else None
+        if self._counted is None or self._learner.marker is None:
+            self._tally = None
+            return None
+        page, index = self._counted.page, self._learner.marker[1]
+        new = None if self._tally is None else page.tally(self._tally[0]) - self._tally[1]
+        self._tally = index, page.tally(index)
+        if new is None:
+            self.earlier_steps = self._tally[1]
+        self.steps_in_all += new or 0
+        return new
 
     def learn(self, now: float) -> float:
         """Continues to learn what a step is. Returns the seconds until the next call."""
+        if self.counted_steps:
+            return _LEARN_SECONDS[1]
         if self._counted is not None and now >= self._learn_at:
             self._learn_at = now + self._learner.take(self._counted.page.last_calls())
         return _LEARN_SECONDS[0] if self._counted is None else min(self._learn_at - now, _LEARN_SECONDS[1])
@@ -141,18 +206,26 @@ class Meter:
         lists = [each.flows.nics for each in watched]
         if lists != self._nic_lists and any(lists):
             self._nic_lists, self.nics = lists, inventory_of("", lists).nics
-        if self.steps is None and self._counted is not None:
-            self.earlier_steps = self._learner.steps_until(self._counted.calls)
+        for each in self._left:
+            each.page.ranks()  # counts its last errors
+            self._ended_failures += each.page.errors
+            if each.page.has_ended():
+                self._ended.append(each)
+                self._ended_failures += each.page.exit_status() != 0
+        self._left.clear()
         self.processes = tuple(found for each in watched if (found := each.measure(now)).rank >= 0)
         self.sent = sum(each.flows.sent for each in watched)
-        unit = self._learner.calls_per_step
-        self.steps = None if unit is None or self._counted is None else self._counted.calls_per_second / unit
-        self.steps_in_all += (self.steps or 0.0) * (now - self._measured_at)
+        new = self._new_steps()
+        self.steps = None if new is None else new / (now - self._measured_at)
+        if new:
+            self._paces.append((now, self.steps_in_all))
         self._measured_at = now
 
     def first_client(self) -> Client | None:
         """Returns the process with the lowest rank that can print news."""
-        living = [each for each in self._watched.values() if each.client.is_open and each.client.knows_news]
+        living = [
+            each for each in self._watched.values() if each.client.is_open and each.client.highest_kind >= Kind.NEWS
+        ]
         return min(living, key=lambda each: (each.rank < 0, each.rank)).client if living else None
 
     def sent_by(self, nic: NicInfo) -> int:

@@ -13,13 +13,15 @@ from statistics import median
 
 import msgspec
 
-from theseus_py.agent.recording.messages import Pulse
+from theseus_py.agent.recording.findings import FindingList
+from theseus_py.agent.recording.messages import Over, Pulse
 from theseus_py.agent.recording.network import Findings, NetworkEvents
 from theseus_py.agent.recording.roster import Change, Roster
 from theseus_py.agent.recording.samples import Budget, Thinner, sample_of
+from theseus_py.agent.recording.watchdog import Watchdog
 from theseus_py.record import AnyLine, Event, Host, Hosts, Nic, Sample, Schedule, Schedules
 
-__all__ = ["Narrator", "Troubles", "dated", "trouble_of"]
+__all__ = ["Narrator", "Troubles", "dated", "is_printed", "trouble_of"]
 
 _FRESH_SECONDS = 3.0
 _PATIENCE_SECONDS = 10.0  # for a member's first pulse, after which the others are listed without it
@@ -33,6 +35,11 @@ def dated(event: Event) -> Event:
     """Returns an event whose text begins with its time."""
     when = datetime.fromtimestamp(event.time, timezone.utc).strftime("%Y-%m-%d %H:%M:%S UTC")
     return msgspec.structs.replace(event, time=round(event.time, 3), text=f"{when}: {event.text}")
+
+
+def is_printed(event: Event) -> bool:
+    """Whether the leader has it printed in the job's output. The ranks print warnings themselves."""
+    return event.what != "warning" and (event.finding is None or event.finding.needs_attention)
 
 
 def trouble_of(line: AnyLine | None) -> str:
@@ -66,6 +73,7 @@ class Narrator:
     def __init__(self) -> None:
         self.names: dict[str, str] = {}  # also of hosts that have left
         self.network = NetworkEvents()
+        self.findings, self.watchdog = FindingList(), Watchdog()
         self.recent: deque[Event] = deque(maxlen=_EVENTS_KEPT)
         self.counts: Counter[str] = Counter()  # of the events, by `what`
         self.hosts: tuple[Host, ...] = ()
@@ -91,6 +99,32 @@ class Narrator:
     def fresh(self, now: float) -> dict[str, Pulse]:
         """Returns the latest pulses of the hosts that are not silent."""
         return {host: pulse for host, (at, pulse) in self._pulses.items() if now < at + _FRESH_SECONDS}
+
+    def finished(self) -> set[str]:
+        """Returns the hosts whose processes have all exited with status 0."""
+        return {host for host, (_, pulse) in self._pulses.items() if pulse.succeeded}
+
+    def outcome(self, members: Collection[str]) -> Over:
+        """Returns what the last pulses say of the whole job."""
+        steps = max((pulse.counted_steps for _, pulse in self._pulses.values()), default=0)
+        return Over(bool(members) and self.finished().issuperset(members), steps)
+
+    def shared_file(self, now: float, members: Collection[str], present: str) -> str:
+        """Returns the record that serves all hosts on a shared disk: at first that of the host which prints it."""
+        pulses = self.fresh(now)
+        running = [pulse for pulse in pulses.values() if pulse.processes]
+        if not present and len(running) < len(members):
+            return ""
+        if present and (not running or any(pulse.file == present for pulse in pulses.values())):
+            return present
+        files = ((min(each.rank for each in pulse.processes), pulse.file) for pulse in running if pulse.file)
+        return min(files, default=(0, ""))[1]
+
+    def list_findings(self, now: float, time: float) -> list[AnyLine]:
+        """Returns the changes of the job's list."""
+        pulses = {host: pulse for host, pulse in self._named(now).items() if pulse.processes}
+        found = [*self.watchdog.findings, *(each for pulse in pulses.values() for each in pulse.findings)]
+        return self._told(time, self.findings.events(time, found, {*pulses, ""} if pulses else ()))
 
     def relieved(self, now: float) -> set[int]:
         """Returns the slow NICs of all hosts whose traffic has moved to others."""
@@ -122,6 +156,7 @@ class Narrator:
             self.recent.append(line)
             self.counts[line.what] += 1
             self.network.hear(line)
+            self.findings.hear(line)
             if trouble := trouble_of(line):
                 self.troubles.add(trouble)
             if line.what in ("lost", "joined"):
@@ -159,6 +194,9 @@ class Narrator:
         if sample is not None and sample.steps is not None and not self._has_steps:
             earlier = median(each.earlier_steps for each in pulses.values() if each.steps is not None)
             sample, self._has_steps = msgspec.structs.replace(sample, earlier_steps=round(earlier)), True
+        if sample is not None:
+            sample = msgspec.structs.replace(sample, counted_steps=self.outcome(()).counted_steps)
+        self.watchdog.take(now, pulses)
         troubles = {(host, text) for host, pulse in pulses.items() for text in pulse.troubles}
         self.troubles.note({text for _, text in troubles}, now)
         if not writes:
@@ -174,7 +212,7 @@ class Narrator:
         # A trouble of the whole job shows on every host.
         new = {text: host for host, text in sorted(troubles, reverse=True) if text not in self.troubles}
         events += [Event(time, "warning", f"on host {host}, {text}", host) for text, host in new.items()]
-        return lines + self._told(time, events)
+        return lines + self._told(time, events) + self.list_findings(now, time)
 
     def flush(self) -> list[AnyLine]:
         """Returns the samples that are held back."""

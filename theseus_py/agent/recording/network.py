@@ -23,6 +23,7 @@ _FOUND_AGAIN_SECONDS = 30.0  # a new log begins without slow NICs, and the monit
 _LARGE_CHANGE, _SMALL_CHANGE = 1.5, 1.05
 _CHANGE_SECONDS = 5.0
 _MOST_DOUBLINGS = 10
+_MOST_SUSPECTS = 64
 _PROBING_SECONDS = 0.7  # probes name the NIC by then as a rule; otherwise the suspects are told
 _CAUSE_AGAIN_SECONDS = 3600.0  # congestion comes and goes
 
@@ -84,6 +85,9 @@ class NetworkEvents:
     def is_waiting(self) -> bool:
         """Whether it has yet to see the end of a fault."""
         return bool(self._told) or self._paths == "healed" or self._healing_since < math.inf
+
+    def is_slow(self, host: str, nic: str) -> bool:
+        return (host, nic) in self._told
 
     def is_healed(self, host: str, nic: str) -> bool:
         return (host, nic) in self._told and self._told[host, nic].is_healed
@@ -205,7 +209,8 @@ class NetworkEvents:
             if key not in self._causes:
                 host = cause.nics[0].host_name if cause.kind == "host" else ""
                 text = cause_text(cause) + ("; probes go on" if cause.open else "")
-                events.append(Event(now, "network", text, host, health=cause.health))
+                suspects = tuple((each.host_name, each.nic) for each in cause.nics[:_MOST_SUSPECTS])
+                events.append(Event(now, "network", text, host, health=cause.health, suspects=suspects))
             self._causes[key] = now
         return events
 

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from theseus_py import record
-from theseus_py.agent.ipc.reports import communicators_of
+from theseus_py.agent.evidence import examine, report_of
 from theseus_py.agent.ipc.server import Client
 from theseus_py.agent.ipc.wire import Kind as Frame
 from theseus_py.agent.ipc.wire import Packer
@@ -25,14 +25,16 @@ from theseus_py.agent.peers.channel import Address, Kind
 from theseus_py.agent.raft.members import Members
 from theseus_py.agent.recording.file import RecordFile, new_path
 from theseus_py.agent.recording.history import History
+from theseus_py.agent.recording.in_use import avoids, healing_map, is_unjudged, schedules_of
 from theseus_py.agent.recording.messages import Lines, Mark, Message, Names, Over, Pulse, Tell
 from theseus_py.agent.recording.meter import Meter
-from theseus_py.agent.recording.narrator import Narrator, Troubles, dated, trouble_of
+from theseus_py.agent.recording.narrator import Narrator, Troubles, dated, is_printed, trouble_of
 from theseus_py.agent.recording.network import Findings, with_names
 from theseus_py.agent.recording.relief import Relief
 from theseus_py.agent.state import StateFolder
 from theseus_py.agent.view import AgentView
-from theseus_py.diagnosis.evidence import host_label
+from theseus_py.diagnosis.evidence import Evidence, host_label
+from theseus_py.finding import VERDICT_KINDS, WAIT_KINDS, Finding
 from theseus_py.record import AnyLine, End, Event, Header, Nic, Schedule
 from theseus_py.settings import record_folder
 
@@ -47,7 +49,6 @@ _QUIET_TICK_SECONDS = 0.5  # while the network is healthy
 _SCHEDULES_AGAIN = 16  # pulses, in case a voter has missed them
 _READING_SECONDS = 5.0
 _LEADERLESS_SECONDS = 10.0  # after which a host writes down its own troubles
-_AVOIDING = ("nccl-relay", "relay")  # variants that follow the NICs' health without a healing schedule
 
 
 class Recorder:
@@ -58,7 +59,7 @@ class Recorder:
         self.findings: Callable[[], Findings] = Findings
         self.name = _label(agent.host, socket.gethostname())
         self._folder = record_folder()
-        self._meter = Meter()
+        self._diagnosis: asyncio.Future[None] | None = None
         self._file: RecordFile | None = None
         self._members: Members | None = None
         self._addresses: dict[str, str] = {}
@@ -74,13 +75,13 @@ class Recorder:
     def _begin(self) -> None:
         """Starts the record of another job."""
         self._history, self._narrator = History(), Narrator()
-        self._relief = Relief()
+        self._meter, self._relief = Meter(), Relief()
         self.relieved: set[int] = set()  # on a voter: as in a pulse, for all hosts
         self._names = Names(0, {})
         self._sent: dict[str, Mark] = {}  # the last line that each host has, or that is on its way there
         self._own_troubles = Troubles()  # written without a leader, so only in this host's file
         self._writer = ""  # this host's name in the file's first header
-        self._is_open = self._has_told = self._has_heard_voters = False
+        self._is_open = self._has_told = self._has_heard_voters = self._has_own_lines = False
 
     async def run(self) -> None:
         """Records until it is cancelled."""
@@ -109,6 +110,8 @@ class Recorder:
                         self._narrate(sums=False)
         finally:
             lessons.cancel()
+            if self._diagnosis is not None:
+                self._diagnosis.cancel()
 
     async def _learn(self) -> None:
         while True:
@@ -147,6 +150,7 @@ class Recorder:
         self._follow_members()
         if clients and agent.members is not None and not self._is_open:
             self._open(now)
+        self._share_file()
         troubles = tuple(sorted({text for each in clients for text in each.reported_trouble if text}))
         self._note_troubles(now, troubles)
         if agent.members is None:
@@ -157,8 +161,10 @@ class Recorder:
         pulse = Pulse(
             self.name, self._history.last, self._names.digest, meter.processes,
             tuple(Nic(each.name, each.rate) for each in meter.nics), meter.steps, meter.sent,
-            self._heals(self.findings()), troubles, self._schedules if is_news else None, meter.earlier_steps,
-            self._own_relieved(),
+            healing_map(agent.rank_reports(), self.findings()), troubles, self._schedules if is_news else None,
+            meter.earlier_steps, self._own_relieved(),
+            counted_steps=meter.counted_steps, failures=meter.failures, succeeded=meter.has_succeeded,
+            file=self._file.path.name if self._is_open and self._file and not self._problem() else "",
         )  # fmt: skip
         self._send({*agent.members.voters, agent.host}, pulse)
 
@@ -167,7 +173,7 @@ class Recorder:
         meter, found = self._meter, self.findings()
         self._relief.take({nic.id: meter.last_bytes[nic.id] for nic in meter.nics}, found.published)
         lacks_nccl = {each.library for each in self._schedules} == {"theseus"}
-        return () if lacks_nccl or any(_avoids(each.schedule, found) for each in self._schedules) else self._relief.nics
+        return () if lacks_nccl or any(avoids(each.schedule, found) for each in self._schedules) else self._relief.nics
 
     def _follow_members(self) -> None:
         members = self._agent.members
@@ -210,14 +216,54 @@ class Recorder:
                 self._narrator.hear(line)
         self._write(Header(round(time.time(), 3), record.VERSION, self._agent.job, self._writer or self._own_name))
 
-    def _end(self) -> None:
-        """Ends the file. Ranks that come later are another run, and get their own."""
+    def _end(self, over: Over | None = None) -> None:
+        """Ends the file. Ranks that come later are another run, and get their own. `over` is the leader's word."""
         if not self._is_open:
             return
-        self._write(End(round(self._had_ranks_at, 3)))
+        self._meter.follow(())
+        self._meter.measure(time.monotonic())
+        if over is None:
+            self._write_own_verdict()
+            over = self._narrator.outcome(self._addresses)
+        steps = max(over.counted_steps, self._meter.counted_steps)
+        self._write(End(round(self._had_ranks_at, 3), over.succeeded, steps))
         if self._file is not None:
             self._file.finish()
         self._begin()
+
+    def _write_own_verdict(self) -> None:
+        """An agent may have to exit before a leader has diagnosed the job, or may have no leader."""
+        narrator = self._narrator
+        if not self._meter.failures or any(each.kind in VERDICT_KINDS for each in self.listed):
+            return
+        others = self._addresses.keys() - {self._agent.host, *narrator.finished()}
+        evidence = Evidence((report_of(self._agent, self._meter.pages()),), tuple(sorted(map(self.name_of, others))))
+        if found := narrator.watchdog.question(time.monotonic()).answer(evidence)[0]:
+            event = dated(Event(self._had_ranks_at, "found", found.text, found.host, finding=found))
+            if found.kind == "terminated":  # all hosts have this, so the shared copy does too
+                self._write(event)
+            else:
+                self._write_alone(event)
+
+    def _write_alone(self, event: Event) -> None:
+        """Writes a line that no other host's copy gets."""
+        self._has_own_lines = True
+        self._share_file()
+        self._write(event)
+
+    def _share_file(self) -> None:
+        if self._file is not None and self._is_open:
+            self._file.defer_to("" if self._has_own_lines else self._names.file)
+
+    def evidence(self) -> bytes:
+        """Returns this host's report for a diagnosis, as JSON."""
+        self._meter.follow(self._ranks())
+        return msgspec.json.encode(report_of(self._agent, self._meter.pages()))
+
+    @property
+    def listed(self) -> list[Finding]:
+        """The job's findings, without the monitor's."""
+        return self._narrator.findings.current
 
     def _write(self, line: AnyLine) -> None:
         if self._file is not None:
@@ -234,7 +280,8 @@ class Recorder:
                 if text in self._own_troubles or text in self._narrator.troubles:
                     continue
                 self._own_troubles.add(text)
-                self._write(dated(Event(time.time(), "warning", f"on host {self._own_name}, {text}", self._own_name)))
+                name = self._own_name
+                self._write_alone(dated(Event(time.time(), "warning", f"on host {name}, {text}", name)))
 
     def _schedules_in_use(self) -> tuple[Schedule, ...]:
         reports = self._agent.rank_reports()
@@ -242,34 +289,7 @@ class Recorder:
         if selected == self._selected:
             return self._schedules
         self._selected = selected
-        rows = [
-            Schedule(
-                each["name"] or each["id"][:8], each["ranks"], row["collective"], row["from_bytes"], row["to_bytes"],
-                row["schedule"], "nccl" if row["schedule"].partition("-")[0] == "nccl" else "theseus",
-            )
-            for each in communicators_of(reports, 0.0)
-            for row in each["schedules"]
-        ]  # fmt: skip
-        return tuple(rows)
-
-    def _heals(self, found: Findings) -> int:
-        """Returns the healing map whose plans this host's ranks run with a measured gain; -1: none."""
-        if not found.published:
-            return -1
-        names = {each.winner for _, report in self._agent.rank_reports() for each in report.studies}
-        return found.healing if any(_avoids(name, found) for name in names) else -1
-
-    def _is_unjudged(self, found: Findings) -> bool:
-        """The host's relays follow the log by themselves. No call is timed over a dead NIC."""
-        if not found.published:
-            return False
-        reports = [report for _, report in self._agent.rank_reports()]
-        studies = (
-            each for report in reports for each in report.studies if not each.settled or each.entrants[0].measured
-        )
-        judged = {entrant.variant for each in studies for entrant in each.entrants}
-        names = {each.schedule for report in reports for each in report.selections}
-        return any(_avoids(name, found) for name in names - judged)
+        return schedules_of(reports)
 
     def _send(self, hosts: Iterable[str], message: Message) -> None:
         payload = msgspec.msgpack.encode(message)
@@ -300,18 +320,24 @@ class Recorder:
         elif isinstance(message, Lines):
             self._take_lines(host, message)
         elif not self._ranks():
-            self._end()
+            self._end(message)
 
     def _take_lines(self, host: str, message: Lines) -> None:
         if self._is_open:  # until then, they could not follow the header
             for encoded in self._history.take(message):
-                self._keep(encoded, _decoded(encoded))
+                self._keep(encoded, line := _decoded(encoded))
+                if isinstance(line, Event) and line.finding:
+                    self._narrator.watchdog.follow(time.monotonic(), self.listed)
         if message.has < self._history.last and not message.lines:
             self._send([host], self._history.after(message.has))
 
     def _keep(self, encoded: bytes, line: AnyLine | None) -> None:
         if line is not None:
             self._narrator.hear(line)
+        if isinstance(line, Event) and line.finding:
+            cause = next((each.text for each in self.listed if each.kind in (*VERDICT_KINDS, *WAIT_KINDS)), "")
+            for client in self._ranks():
+                client.send_diagnosis(cause)
         if self._file is not None and trouble_of(line) not in self._own_troubles:
             self._file.append(encoded)
 
@@ -321,7 +347,7 @@ class Recorder:
             return
         if not self._has_told and self._file is not None:
             problem = self._file.problem
-            text += f" (no record: {problem}; set THESEUS_RECORD_DIR)" if problem else f" (record: {self._file.path})"
+            text += f" (no record: {problem}; set THESEUS_RECORD_DIR)" if problem else f" (record: {self._file.in_use})"
         self._has_told = True
         client.send(Frame.NEWS, Packer().text(text).take())
 
@@ -342,12 +368,12 @@ class Recorder:
         agent, narrator, now = self._agent, self._narrator, time.monotonic()
         if agent.members is None or agent.host not in agent.members.voters:
             return
-        found, leads = self.findings(), self._leads(now)
+        found, leads = self._unexplained(self.findings()), self._leads(now)
         is_leader = agent.replica is not None and agent.replica.is_leader
         self.relieved = narrator.relieved(now)
         if not sums:
-            found = replace(found, is_unjudged=self._is_unjudged(found), relieved=self.relieved)
-            lines = narrator.events(now, time.time(), found, self._heals(found), leads)
+            found = replace(found, is_unjudged=is_unjudged(agent.rank_reports(), found), relieved=self.relieved)
+            lines = narrator.events(now, time.time(), found, healing_map(agent.rank_reports(), found), leads)
         else:
             if is_leader:
                 self._share_names(now)
@@ -355,14 +381,42 @@ class Recorder:
         self._publish(lines)
         if is_leader and sums:
             self._level()
-            if leads and not self._ranks() and not any(each.processes for each in narrator.fresh(now).values()):
-                self._send(self._addresses, Over())
+            if leads and self._diagnosis is None and narrator.watchdog.is_due(now):
+                self._diagnosis = asyncio.ensure_future(self._diagnose(narrator))
+            elif leads and self._diagnosis is None:
+                self._end_if_over(now)
+
+    def _end_if_over(self, now: float) -> None:
+        if not self._ranks() and not any(each.processes for each in self._narrator.fresh(now).values()):
+            self._send(self._addresses, self._narrator.outcome(self._addresses))
+
+    async def _diagnose(self, narrator: Narrator) -> None:
+        """Tells the result at once, since the agents of a failed job have only seconds left."""
+        question = narrator.watchdog.question(time.monotonic())
+        try:
+            answer = await examine(self._agent, narrator.finished(), question.answer)
+        except Exception:
+            _log.exception("the diagnosis failed")
+            return
+        finally:
+            self._diagnosis = None
+        with self._guarded():
+            narrator.watchdog.conclude(question, *answer)
+            if narrator is self._narrator and self._leads(now := time.monotonic()):
+                self._publish(narrator.list_findings(now, time.time()))
+                if not narrator.watchdog.owes_a_verdict:
+                    self._end_if_over(now)
+
+    def _unexplained(self, found: Findings) -> Findings:
+        narrator = self._narrator
+        return narrator.findings.unexplained(found, narrator.names, narrator.network)
 
     def _share_names(self, now: float) -> None:
         self._narrator.name_hosts(self._addresses)
         names = {host: name for host, name in self._narrator.names.items() if host in self._addresses}
-        if names != self._names.names:
-            self._names = Names(zlib.crc32(msgspec.json.encode(sorted(names.items()))), names)
+        file = self._narrator.shared_file(now, self._addresses, self._names.file)
+        if (names, file) != (self._names.names, self._names.file):
+            self._names = Names(zlib.crc32(msgspec.json.encode([sorted(names.items()), file])), names, file)
         pulses = self._narrator.fresh(now)
         self._send([host for host, pulse in pulses.items() if pulse.names != self._names.digest], self._names)
 
@@ -372,7 +426,7 @@ class Recorder:
             encoded = msgspec.json.encode(line)
             self._history.add(line.time, encoded)
             self._keep(encoded, line)
-            if isinstance(line, Event) and line.what != "warning":  # the ranks print warnings themselves
+            if isinstance(line, Event) and is_printed(line):
                 self._send(self._speaker(), Tell(line.text))
         if self._history.last != before:
             level = [host for host, mark in self._sent.items() if mark == before and host != self._agent.host]
@@ -417,7 +471,8 @@ class Recorder:
 
     def name_findings(self, monitor: dict[str, Any]) -> dict[str, Any]:
         """Returns the monitor's status with the hosts' names, and with `healed` and `avoided` for each slow NIC."""
-        slow, causes = (with_names(monitor.get(key, ()), self.names) for key in ("slow", "causes"))
+        found = self._unexplained(Findings(slow=monitor.get("slow", ()), causes=monitor.get("causes", ())))
+        slow, causes = with_names(found.slow, self.names), with_names(found.causes, self.names)
         for nic in slow:
             is_avoided = nic.get("avoidable", True) and bool(self.findings().published)
             nic["healed"] = is_avoided and self._narrator.network.is_healed(nic["host_name"], nic["nic"])
@@ -433,14 +488,14 @@ class Recorder:
 
     def describe(self) -> dict[str, Any]:
         """Returns its part of the agent's status."""
-        found, meter, file = self.findings(), self._meter, self._file
+        found, meter, file = self._unexplained(self.findings()), self._meter, self._file
         # The log also has suspects, which plans avoid although they may be healthy.
         health = {each["id"]: each["health"] for each in found.slow}
         usual = found.rate or next((each.get("usual", 0.0) for each in found.slow), 0.0)
         return {
             "host_name": self._own_name,
             "host_names": {host: self.name_of(host) for host in (self._agent.host, *self._addresses)},
-            "record": None if file is None else str(file.path),
+            "record": None if file is None else str(file.in_use),
             "record_problem": self._problem(),
             "hosts": msgspec.to_builtins(self._narrator.hosts),
             "events": msgspec.to_builtins(list(self._narrator.recent)),
@@ -455,13 +510,10 @@ class Recorder:
                 for nic in meter.nics
             ],
             "steps": meter.steps_in_all,
-            "steps_per_second": meter.steps,
+            "steps_per_second": meter.pace,
+            "steps_guessed": not meter.counted_steps,
             "processes": meter.describe_ranks(),
         }
-
-
-def _avoids(schedule: str, found: Findings) -> bool:
-    return schedule.startswith(f"heal.{found.healing}.") or schedule in _AVOIDING
 
 
 def _label(host: str, otherwise: str) -> str:

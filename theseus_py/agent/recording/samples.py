@@ -40,7 +40,8 @@ def sample_of(time: float, seconds: float, pulses: Mapping[str, Pulse]) -> Sampl
     busy = {host: pulse for host, pulse in pulses.items() if pulse.processes}
     if not busy:
         return None
-    steps = [pulse.steps for pulse in busy.values() if pulse.steps is not None]
+    counting = [pulse for pulse in busy.values() if pulse.counted_steps]
+    steps = [pulse.steps for pulse in counting or busy.values() if pulse.steps is not None]
     peers: dict[str, list[tuple[str, Process]]] = defaultdict(list)
     for host, pulse in busy.items():
         for each in pulse.processes:
@@ -56,7 +57,7 @@ def sample_of(time: float, seconds: float, pulses: Mapping[str, Pulse]) -> Sampl
     return Sample(
         time,
         seconds,
-        median(steps) * seconds if steps else None,
+        (fmean if counting else median)(steps) * seconds if steps else None,
         fmean(each.waiting for pulse in busy.values() for each in pulse.processes) * seconds,
         fmean(pulse.sent for pulse in busy.values()) * seconds,
         _most_waited_for(late),
@@ -82,6 +83,7 @@ def _joined(samples: Sequence[Sample]) -> Sample:
         round(sum(each.host_bytes for each in samples)),
         _most_waited_for(late),
         sum(each.earlier_steps for each in samples),
+        samples[-1].counted_steps,
     )
 
 

@@ -1,11 +1,11 @@
-"""Finds how many calls a program makes in a step, from the repetition of its calls. Pure.
+"""Guesses the steps of a program that counts none, from the repetition of its calls. Pure.
 
 Calls of one kind, type and size are alike. A step is the longest distance at which alike calls recur, among those that
 move a noticeable part of the data. So DDP's last bucket or FSDP's root marks a step, whereas equal buckets and layers,
 which recur sooner, and a loss or checkpoint every so often, which moves little, do not.
 
 The call page has only the last few calls, and reading it costs time. So the distance is learned in lessons, with ever
-longer rests between them, and the steps follow from the page's count of calls.
+longer rests between them, and the steps are the page's tally of the call that marks them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from itertools import pairwise
 
 __all__ = ["Signature", "StepLearner", "find_steps"]
 
-Signature = tuple[str, str, int]  # kind, type, count
+Signature = tuple[str, int, int]  # kind, the index of its tally, count
 
 _TRANSFERS = ("send", "recv")
 _NOTICEABLE = 0.005  # of the elements
@@ -28,8 +28,8 @@ _ENOUGH_STEPS = 32
 _RESTS = 20.0, 320.0
 
 
-def find_steps(calls: Mapping[int, Signature]) -> tuple[float | None, int]:
-    """Returns the calls in a step, or None if nothing recurs yet, and the calls before the first step seen.
+def find_steps(calls: Mapping[int, Signature]) -> tuple[float, Signature] | tuple[None, None]:
+    """Returns the calls in a step, and the largest that comes once in each; None if nothing recurs yet.
 
     `calls` are by their order in the process, and may have holes.
     """
@@ -39,42 +39,40 @@ def find_steps(calls: Mapping[int, Signature]) -> tuple[float | None, int]:
         places[calls[order]].append(place)
     volumes: Counter[int] = Counter()  # by distance
     exact: dict[int, list[int]] = defaultdict(list)
-    first: dict[int, int] = {}  # the order of the first call
+    signatures: dict[int, list[Signature]] = defaultdict(list)
     unexplained = 0
-    for (kind, _, count), its in places.items():
+    for signature, its in places.items():
+        kind, _, count = signature
         gaps = [(orders[late] - orders[early], late - early) for early, late in pairwise(its)]
         # A gap with holes may hide a call, so only those count that are seen for the most part, and the short ones.
         usable = sorted(gap for gap, seen in gaps if 2 * seen >= gap)
         if len(usable) >= 2:
             distance = usable[len(usable) // 4]
             volumes[distance] += max(count, 1) * len(its)
-            first.setdefault(distance, orders[its[0]])
+            signatures[distance].append(signature)
             exact[distance] += [gap for gap, seen in gaps if gap == seen and gap <= 1.25 * distance + 2]
         elif its[-1] >= len(orders) / 2 or kind == "AllGather":  # FSDP's root comes first, but is no start-up
             unexplained += count
     least = _NOTICEABLE * volumes.total()
     if not volumes or (unexplained > least and len(orders) < _FEW_CALLS):  # the first steps are still under way
-        return None, 0
+        return None, None
     step = max((distance for distance, volume in volumes.items() if volume >= least), default=max(volumes))
-    # Calls that had left the page before it was first read may be anything, such as the transfer of a checkpoint.
-    return sum(exact[step]) / len(exact[step]) if exact[step] else step, first[step] - 1
+    marker = max(signatures[step], key=lambda each: each[2])
+    return sum(exact[step]) / len(exact[step]) if exact[step] else step, marker
 
 
 class StepLearner:
-    """Learns `calls_per_step` of one process, and says when to read its page."""
+    """Learns `calls_per_step` and `marker` of one process, and says when to read its page."""
 
     def __init__(self) -> None:
         self.calls_per_step: float | None = None
         self._calls: dict[int, Signature] = {}
-        self._last = self._start_up = 0
+        self.marker: Signature | None = None
+        self._last = 0
         self._reads = self._judged = 0
         self._pause, self._rest = _PAUSES[0], _RESTS[0]
         self._is_first = True
         self._is_guessed = False  # from a part of the first lesson, whose rest may refute it
-
-    def steps_until(self, calls: int) -> float:
-        """Returns the steps in the first calls of the process. Ask as soon as `calls_per_step` is known."""
-        return max(0, calls - self._start_up) / self.calls_per_step if self.calls_per_step else 0.0
 
     def take(self, calls: Iterable[tuple[int, Signature]]) -> float:
         """Takes in the calls on the page with their orders, and returns the seconds until the next read."""
@@ -89,9 +87,11 @@ class StepLearner:
         is_over = len(self._calls) >= min(enough, _LESSON_CALLS) or self._reads >= _LESSON_READS
         if is_over or (self._is_first and len(self._calls) > 1.2 * self._judged):
             self._judged = len(self._calls)
-            found, start_up = find_steps(self._after_checkpoint(is_over))
-            if found is not None or self._is_guessed:
-                self.calls_per_step, self._start_up, self._is_guessed = found, start_up, not is_over
+            found, marker = find_steps(self._after_checkpoint(is_over))
+            # A lesson may fall into an evaluation, whose calls are far smaller.
+            is_small = marker and self.marker and marker[2] < _NOTICEABLE * self.marker[2]
+            if (found is not None or self._is_guessed) and not is_small:
+                self.calls_per_step, self.marker, self._is_guessed = found, marker, not is_over
         if not is_over:
             return self._pause
         self._calls, self._reads, self._judged = {}, 0, 0

@@ -1,0 +1,97 @@
+"""The training steps of this process, for the job's record, LEVELLER and Hermod.
+
+They come from `theseus_py.step()` or, until that is called, from PyTorch's optimizers. `theseus run` also loads this
+file into a Python that lacks Theseus, so it imports nothing but the standard library and torch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import time
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+__all__ = ["Steps", "steps"]
+
+_RETRY_SECONDS = 1.0  # looking for a library that is not loaded searches the disk
+
+
+class Steps:
+    """The count, and the hooks that feed it.
+
+    has_stepped: set by every step and by every optimizer; Hermod clears it
+    on_optimizer: called for each step that the optimizers count in a process with communicators
+    """
+
+    def __init__(self) -> None:
+        self.has_stepped = False
+        self.on_optimizer: Callable[[], None] = lambda: None
+        self._explicit = self._by_optimizers = 0
+        self._in_step: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self._is_hooked = self._is_inside = self._is_captured = False
+        self._set_steps: Callable[[ctypes.c_uint64], int] | None = None
+        self._retry_at = 0.0
+
+    @property
+    def count(self) -> int:
+        """0 if steps cannot be counted: the replays of a CUDA graph run no hook."""
+        return self._explicit or (0 if self._is_captured else self._by_optimizers)
+
+    def add(self, count: int) -> None:
+        """Counts steps that the program reports itself."""
+        self.has_stepped = True
+        self._explicit += count
+        self._publish()
+
+    def hook_optimizers(self) -> None:
+        """Counts the steps of all optimizers from now on. Further calls do nothing."""
+        import torch
+        from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+        if self._is_hooked:
+            return
+        self._is_hooked = True
+
+        # After a graph break, Dynamo would trace this. The public decorator imports Dynamo, which takes seconds.
+        @torch._disable_dynamo
+        def count(optimizer: Any) -> None:
+            cuda: Any = torch.cuda
+            self._is_captured |= cuda.is_initialized() and cuda.is_current_stream_capturing()
+            self._after(optimizer)
+
+        def before(*_: Any) -> None:
+            self._is_inside = True
+
+        def after(optimizer: Any, *_: Any) -> None:
+            self.has_stepped = True
+            if not torch.compiler.is_compiling():
+                count(optimizer)
+
+        register_optimizer_step_pre_hook(before)
+        register_optimizer_step_post_hook(after)
+
+    def _after(self, optimizer: Any) -> None:
+        """A step may have several optimizers, so the next begins when one of them steps again."""
+        if not self._is_inside:  # an optimizer has called another, or its base class
+            return
+        self._is_inside = False
+        if id(optimizer) in self._in_step or not self._in_step:
+            self._in_step.clear()
+            self._by_optimizers += 1
+            if not self._explicit and self._publish():
+                self.on_optimizer()
+        self._in_step[id(optimizer)] = optimizer
+
+    def _publish(self) -> bool:
+        """Shows the count to the host's agent. Returns whether this process has had a communicator."""
+        if self._set_steps is None and time.monotonic() >= self._retry_at:
+            self._retry_at = time.monotonic() + _RETRY_SECONDS
+            with contextlib.suppress(OSError, AttributeError):  # not loaded, or an earlier release
+                self._set_steps = ctypes.PyDLL("libtheseus.so.0", os.RTLD_NOLOAD).theseus_set_steps
+        return self._set_steps is not None and bool(self._set_steps(ctypes.c_uint64(self.count)))
+
+
+steps = Steps()
