@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from benchmarks.rigs.cluster import OVER_PLUGIN
+from benchmarks.rigs.cluster import OVER_PLUGIN, WATCHED
 from benchmarks.rigs.steps import Program
 from benchmarks.rigs.training import THESEUS_RUN, Training
 from benchmarks.scoreboard.judge import Fault
@@ -14,7 +14,7 @@ WARM_UP = 3  # steps in which connections are made, and DDP rebuilds its buckets
 RECOVERY = 4  # healthy steps between two faults of one job
 LONGEST_RECOVERY = 10  # the same, while the load has not gone back to the NIC
 # What stands before torchrun.
-STACKS = {"nccl": [], "theseus": THESEUS_RUN, "plugin": OVER_PLUGIN}
+STACKS = {"nccl": [], "theseus": THESEUS_RUN, "plugin": OVER_PLUGIN, "watch": WATCHED}
 NETWORKS = ("tcp", "verbs", "wrapped")
 LAYOUTS = {"2x2": (2, 2), "2x4": (2, 4), "4x2": (4, 2)}  # hosts, and the GPUs of each
 

@@ -229,6 +229,7 @@ def main() -> int:
         default="theseus",
         help="run under theseus run --net-plugin",
     )
+    made.add_argument("--watch", dest="stack", action="store_const", const="watch", help="heal nothing; only report")
     made.add_argument("--network", choices=NETWORKS, default=Setup.network, help="verbs is emulated, with GPUDirect")
     made.add_argument("--layout", choices=LAYOUTS, default=Setup.layout, help="hosts x the GPUs and NICs of each")
     given = parse_with_store(made, keep="none", patience=20)

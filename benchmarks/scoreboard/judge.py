@@ -47,6 +47,7 @@ class Claims:
 
     steps: of the whole job, which had made `true_steps` at the time of the record's last sample
     waited_for: the rank that the others waited for most during the phase
+    others: the kind of each further fault that began in the phase, and its NIC or its rank, such as "rank 2"
     """
 
     steps: int
@@ -54,6 +55,7 @@ class Claims:
     blamed: list[Blame] = field(default_factory=list)
     waited_for: int | None = None
     headline: str = ""
+    others: list[tuple[str, str]] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -185,7 +187,9 @@ def untruths(fault: Fault, ours: Phase, healed: bool | None) -> list[str]:
         found.append(f"counts {claims.steps or 'no'} steps of {claims.true_steps}")
     rightly = [each for each in claims.blamed if fault.nic < 1 and each.nic == ours.nic]
     found += [f"blames the healthy {each.nic}" for each in claims.blamed if each not in rightly]
-    if fault.nic < 1 and not rightly:
+    place = ours.nic if fault.nic < 1 else f"rank {ours.rank}" if fault.gpu > 1 else None
+    found += [f"finds {kind} at {where}" for kind, where in claims.others if where != place]
+    if fault.nic < 1 and not rightly and not (fault.link_down and ("link_down", place) in claims.others):
         found.append("does not name the NIC")
     for blame in rightly[-1:]:
         least, most = fault.nic / HEALTH_ERROR, max(fault.nic * HEALTH_ERROR, DEAD_HEALTH)

@@ -15,6 +15,7 @@ from benchmarks.rigs.steps import Program, Step
 from benchmarks.rigs.training import Training, script_of
 from benchmarks.scoreboard.board import COLUMNS, LONGEST_RECOVERY, NIC_RATE, RECOVERY, STACKS, WARM_UP, Row, Setup
 from benchmarks.scoreboard.judge import Blame, Claims, Fault, Phase, steps_until_back
+from theseus_py.diagnosis.job import ranks_text
 from theseus_py.testbed.shape import Traffic
 
 HOST = 1  # that has the faults
@@ -193,6 +194,11 @@ class _Trial:
             blamed=[Blame(f"{each.nic or 'NICs'} of {each.host}", each.health, bool(each.healed)) for each in faults],
             waited_for=next((rank for rank, _ in (self._waits() - waits).most_common(1)), None),
             headline=report.headline(),
+            others=[
+                (found.kind, f"{found.nic} of {found.host}" if found.nic else ranks_text(found.ranks))
+                for each in report.episodes
+                if each.begin >= began and (found := each.finding).severity != "note"
+            ],
         )
 
 

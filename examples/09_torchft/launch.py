@@ -151,7 +151,7 @@ def main() -> int:
         sys.exit(str(error))
     equal = len(training.weights) == REPLICAS and len(set(training.weights.values())) == 1
     print(f"\nall {REPLICAS} replicas have equal weights" if equal else f"\nthe weights differ: {training.weights}")
-    records = list((options.output / job).glob("*.jsonl"))  # each host has a copy; the victim's lacks a part
+    records = list((options.output / job).glob("*.jsonl"))  # a copy that the victim has left lacks a part
     if not records:
         sys.exit("the job has left no record: is THESEUS_AGENT off?")
     record = max(records, key=lambda each: each.stat().st_size)

@@ -22,6 +22,7 @@ from process.agents import eventually, kill_agents, statuses_of
 
 from leveller.controller.metrics import publish
 from theseus_py import _core
+from theseus_py.agent.recording.narrator import is_printed
 from theseus_py.record import AnyLine, End, Event, Header, Hosts, Sample, Schedules
 from theseus_py.spawn import free_port
 
@@ -55,7 +56,7 @@ class Job:
         settings = {
             "AGENT": f"{sys.executable} -m process.quick_agent 0.5", "JOB_ID": self.name, "HOST": self.hosts[host],
             "NICS": f"127.0.{host + 1}.1,127.0.{host + 1}.2", "NIC_RATE": int(RATE), "METRICS_PORT": self.ports[host],
-            "STATE_DIR": self.folder / "state", "RECORD_DIR": self.folder / "records",
+            "STATE_DIR": self.folder / "state", "RECORD_DIR": self.folder / f"records{host}",
         }  # fmt: skip
         environment = os.environ | {f"THESEUS_{key}": str(value) for key, value in settings.items()}
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
@@ -70,7 +71,7 @@ class Job:
 
     def record(self, host: int) -> list[AnyLine]:
         """Returns the lines of a host's newest file."""
-        files = sorted(self.folder.glob(f"records/*Z-{self.hosts[host]}-*"))
+        files = sorted(self.folder.glob(f"records{host}/*Z-{self.hosts[host]}-*"))
         lines = files[-1].read_bytes().split(b"\n")[:-1] if files else []
         return [msgspec.json.decode(line, type=AnyLine) for line in lines]
 
@@ -90,7 +91,7 @@ class Job:
         assert shared[0] == shared[1] == shared[2]
         events = [each for each in shared[0] if isinstance(each, Event)]
         printed = re.findall(r"^theseus: (\d{4}-.*?)(?: \(record: .*)?$", (self.folder / "output").read_text(), re.M)
-        assert printed == [each.text for each in events if each.what != "warning"]
+        assert printed == [each.text for each in events if is_printed(each)]
         return events
 
 

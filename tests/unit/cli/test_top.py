@@ -83,7 +83,7 @@ def test_slow_nics_are_named_and_so_is_one_that_no_plan_can_avoid() -> None:
         {"host": "b", "host_name": "beta", "nic": "eth3", "health": 0.5, "avoidable": True, "healed": True},
     ]
     lines = shown({**STATUS, "monitor": {**STATUS["monitor"], "slow": slow}}, Rates()).splitlines()
-    first, second = (line for line in lines if "slow NIC" in line)
+    first, second = (line for line in lines if "fault: NIC" in line)
     assert "eth0 of alpha runs at 25%" in first and "no plan can avoid it" in first
     assert "eth3 of beta runs at 50%" in second and "healed" in second and "healed" not in first
 
@@ -145,7 +145,7 @@ def test_the_status_of_a_large_job_in_trouble_fits_a_screen_and_begins_with_that
     }  # fmt: skip
     status.show(found, with_log=True)
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0] == "job train on host alpha: needs attention" and "slow NIC: eth0 of node0" in lines[1]
+    assert lines[0] == "job train on host alpha: needs attention" and "fault: NIC eth0 of node0" in lines[1]
     assert sum(1 + (len(line) - 1) // 80 for line in lines) <= 24
     assert all(any(part in line for line in lines) for part in ("56 more", "leader beta", "250 ms a step", "/r/train"))
 

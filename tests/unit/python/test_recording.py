@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from process.agents import eventually
 
 from theseus_py.agent.ipc.waits import read_waits
 from theseus_py.agent.ipc.wire import BadFrame, Packer
@@ -72,12 +73,12 @@ def test_steps_are_learned_through_the_window_of_the_call_page(calls_per_second)
     assert learner.calls_per_step == len(FSDP)
 
 
-@pytest.mark.parametrize(("first_read", "steps"), [(5, 11), (80, 7)])
-def test_the_steps_before_a_step_is_known_are_counted_afterwards(first_read, steps):
-    calls, learner = [*START_UP, *DDP * 11], StepLearner()
-    for last in range(first_read, len(calls)):
-        learner.take(list(enumerate(calls[:last], 1))[-32:])
-    assert learner.steps_until(len(calls)) == pytest.approx(steps, abs=0.01 if first_read < 32 else 0.2)
+@pytest.mark.parametrize("first_read", [5, 80])
+def test_the_call_that_marks_a_step_stays_through_a_long_evaluation(first_read):
+    calls, learner = list(enumerate([*START_UP, *DDP * 50, *[LOSS] * 3000], 1)), StepLearner()
+    for last in range(first_read, len(calls), 8):
+        learner.take(calls[:last][-32:])
+    assert learner.marker == DDP[-1]
 
 
 def test_the_earlier_steps_are_written_once():
@@ -463,6 +464,25 @@ def test_a_removed_file_begins_with_its_header_again(tmp_path, monkeypatch):
     assert path.read_bytes() == b"header\ntwo\n"
 
 
+@pytest.mark.parametrize(("is_shared", "takes_over"), [(True, False), (True, True), (False, False)])
+def test_a_shared_folder_gets_a_second_copy_only_when_the_first_ends(tmp_path, monkeypatch, is_shared, takes_over):
+    monkeypatch.setattr(files, "_WAIT_SECONDS", 60)
+    other, record = files.new_path(tmp_path, "job", "a", EPOCH), files.RecordFile(tmp_path / "b.jsonl")
+    if is_shared:
+        other.touch()
+    record.append(b"header")
+    eventually(record.path.exists, "the file begins")
+    record.defer_to(other.name)
+    record.append(b"one")
+    eventually(lambda: record.in_use == (other if is_shared else record.path), "it has looked")
+    if takes_over:
+        record.defer_to("")
+    record.append(b"two")
+    record.close()
+    assert record.path.exists() == (takes_over or not is_shared)
+    assert not record.path.exists() or record.path.read_bytes() == b"header\none\ntwo\n"
+
+
 def test_old_and_surplus_records_go_but_no_other_file(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "KEPT_FILES", 3)
 
@@ -514,4 +534,4 @@ def test_the_layers_of_a_checkpoint_are_no_steps():
         learner.take([(order, signature)])
         guesses.add(learner.calls_per_step)
     assert guesses == {None, 4}
-    assert learner.steps_until(240 + 120) == 30
+    assert learner.marker == step[-1]

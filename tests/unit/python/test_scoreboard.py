@@ -115,7 +115,8 @@ def test_a_dead_nic():
         (TENTH, HEALS, Claims(9, 9, [Blame(NIC, 0.1, False)]), ["says that the job did not heal"]),
         (TENTH, [2.8], Claims(9, 9, [Blame(NIC, 1, True)]), ["puts the NIC at 100%", "says that the job healed"]),
         (Fault(), [1], Claims(9, 9, [Blame(NIC, 0.5, True)]), [f"blames the healthy {NIC}"]),
-        (Fault(gpu=2), [2], Claims(9, 9, waited_for=2), []),
+        (Fault(gpu=2), [2], Claims(9, 9, waited_for=2, others=[("late", "rank 2")]), []),
+        (Fault(), [1], Claims(9, 9, others=[("late", "rank 2")]), ["finds late at rank 2"]),
         (Fault(gpu=2), [2], Claims(9, 9, waited_for=0), ["does not name the slow rank"]),
     ],
 )

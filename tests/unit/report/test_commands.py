@@ -32,8 +32,8 @@ def test_the_text_leads_with_what_is_wrong_and_names_stay_text(
     file = write(tmp_path / "job.jsonl", whole("[red]x\x1b[2J", "b\nRepair\u202e"))
     assert report(file, "-o", tmp_path / "page.html") == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0].startswith(r"NIC eth1 of b\nRepair\u202e was slow, and the job healed around it.")
-    assert lines[1].startswith(r"Job         [red]x\x1b[2J: 2 hosts, 2 ranks, 4 NICs; 30 s from")
+    assert lines[1].startswith(r"NIC eth1 of b\nRepair\u202e was slow, and the job healed around it.")
+    assert lines[2].startswith(r"Job         [red]x\x1b[2J: 2 hosts, 2 ranks, 4 NICs; 30 s from")
     assert "Time saved  about 20 s (5 s if computation hides all traffic)" in lines
     assert all(line.isprintable() for line in lines)
     assert "<script" not in (tmp_path / "page.html").read_text()

@@ -85,7 +85,7 @@ def test_names_stay_text(browser: Browser, tmp_path: Path) -> None:
     show(browser, tmp_path, whole(name, name, name))
     assert each(browser, "#x") == []
     assert browser.value("document.title").startswith(name)
-    for place in ("h1", ".job", ".repairs", ".waits", ".schedules", ".events", ".mark.slow"):
+    for place in (".headline", ".job", ".repairs", ".waits", ".schedules", ".events", ".mark.slow"):
         assert name in each(browser, place)[0], place
     assert f"{name}: 1 rank" in each(browser, ".name", "e.title")
 
