@@ -30,6 +30,13 @@ groups:
         annotations:
           summary: "Job {{ $labels.job_name }} has slow paths but no slow NIC; theseus diagnose names them"
 
+      - alert: TheseusFault
+        expr: max by (job_name, kind, on_host) (theseus_findings{severity!="note",kind!~"slow_nic|slow_link"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Job {{ $labels.job_name }} has found {{ $labels.kind }} on {{ $labels.on_host }}; see theseus status"
+
       - alert: TheseusHealingLost
         expr: max by (job_name, host_name) (theseus_healing_lost) == 1
         for: 2m

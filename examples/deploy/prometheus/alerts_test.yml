@@ -32,10 +32,13 @@ tests:
       - {series: 'theseus_record_failing{job_name="well",host_name="c"}', values: 0x20}
       - {series: 'leveller_marks_refused{host="a"}', values: 3x20}
       - {series: 'leveller_marks_refused{host="c"}', values: 0x20}
+      - {series: 'theseus_findings{job_name="sick",kind="link_down",severity="fault",on_host="b"}', values: 1x20}
+      - {series: 'theseus_findings{job_name="well",kind="shared",severity="note",on_host="c"}', values: 1x20}
     promql_expr_test:
       - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
         eval_time: 19m
         exp_samples:
+          - {labels: '{alertname="TheseusFault",job_name="sick",kind="link_down",on_host="b"}', value: 1}
           - {labels: '{alertname="TheseusNicSlow",host_name="a",nic="eth0"}', value: 1}
           - {labels: '{alertname="TheseusNicSlow",host_name="b",nic="eth1"}', value: 1}
           - {labels: '{alertname="TheseusNicSlowsJob",job_name="sick",host_name="b",nic="eth1"}', value: 1}

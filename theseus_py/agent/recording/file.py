@@ -9,14 +9,16 @@ import re
 import secrets
 import threading
 import time
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
 
+from theseus_py.agent.recording.messages import Pulse
 from theseus_py.agent.state import plain_name
 from theseus_py.record import Header
 
-__all__ = ["RecordFile", "new_path", "prune"]
+__all__ = ["RecordFile", "new_path", "prune", "shared_file"]
 
 KEPT_DAYS = 30
 KEPT_FILES = 4096
@@ -33,6 +35,16 @@ def new_path(folder: Path, job: str, host: str, now: float) -> Path:
     """Returns a path that no other host or run has."""
     began = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now))
     return folder / f"{plain_name(job)}-{began}-{plain_name(host)}-{secrets.token_hex(4)}.jsonl"
+
+
+def shared_file(pulses: Collection[Pulse], hosts: int, present: str) -> str:
+    """Returns the name of the copy that serves all hosts on a shared disk: that of the host which prints its path."""
+    if not present and sum(bool(each.processes and each.file) for each in pulses) < hosts:
+        return ""
+    if present and any(each.file == present for each in pulses):
+        return present
+    files = ((min((p.rank for p in each.processes), default=math.inf), each.file) for each in pulses if each.file)
+    return min(files, default=(0, ""))[1]
 
 
 def prune(folder: Path, now: float) -> None:

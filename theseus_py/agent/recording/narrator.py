@@ -109,17 +109,6 @@ class Narrator:
         steps = max((pulse.counted_steps for _, pulse in self._pulses.values()), default=0)
         return Over(bool(members) and self.finished().issuperset(members), steps)
 
-    def shared_file(self, now: float, members: Collection[str], present: str) -> str:
-        """Returns the record that serves all hosts on a shared disk: at first that of the host which prints it."""
-        pulses = self.fresh(now)
-        running = [pulse for pulse in pulses.values() if pulse.processes]
-        if not present and len(running) < len(members):
-            return ""
-        if present and (not running or any(pulse.file == present for pulse in pulses.values())):
-            return present
-        files = ((min(each.rank for each in pulse.processes), pulse.file) for pulse in running if pulse.file)
-        return min(files, default=(0, ""))[1]
-
     def list_findings(self, now: float, time: float) -> list[AnyLine]:
         """Returns the changes of the job's list."""
         pulses = {host: pulse for host, pulse in self._named(now).items() if pulse.processes}

@@ -23,7 +23,7 @@ from theseus_py.agent.ipc.wire import Kind as Frame
 from theseus_py.agent.ipc.wire import Packer
 from theseus_py.agent.peers.channel import Address, Kind
 from theseus_py.agent.raft.members import Members
-from theseus_py.agent.recording.file import RecordFile, new_path
+from theseus_py.agent.recording.file import RecordFile, new_path, shared_file
 from theseus_py.agent.recording.history import History
 from theseus_py.agent.recording.in_use import avoids, healing_map, is_unjudged, schedules_of
 from theseus_py.agent.recording.messages import Lines, Mark, Message, Names, Over, Pulse, Tell
@@ -81,7 +81,7 @@ class Recorder:
         self._sent: dict[str, Mark] = {}  # the last line that each host has, or that is on its way there
         self._own_troubles = Troubles()  # written without a leader, so only in this host's file
         self._writer = ""  # this host's name in the file's first header
-        self._is_open = self._has_told = self._has_heard_voters = self._has_own_lines = False
+        self._is_open = self._has_told = self._has_heard_voters = self._needs_own_file = False
 
     async def run(self) -> None:
         """Records until it is cancelled."""
@@ -247,13 +247,13 @@ class Recorder:
 
     def _write_alone(self, event: Event) -> None:
         """Writes a line that no other host's copy gets."""
-        self._has_own_lines = True
+        self._needs_own_file = True
         self._share_file()
         self._write(event)
 
     def _share_file(self) -> None:
         if self._file is not None and self._is_open:
-            self._file.defer_to("" if self._has_own_lines else self._names.file)
+            self._file.defer_to("" if self._needs_own_file else self._names.file)
 
     def evidence(self) -> bytes:
         """Returns this host's report for a diagnosis, as JSON."""
@@ -315,6 +315,7 @@ class Recorder:
         elif isinstance(message, Names):
             self._names = message
             self._narrator.names |= message.names
+            self._share_file()
         elif isinstance(message, Tell):
             self._tell(message.text)
         elif isinstance(message, Lines):
@@ -379,6 +380,9 @@ class Recorder:
                 self._share_names(now)
             lines = narrator.second(now, time.time(), self._addresses, found.rate, leads)
         self._publish(lines)
+        if sums and not (agent.replica and agent.replica.has_quorum):
+            # No leader will name another copy.
+            self._needs_own_file |= self._names.file not in ("", *(each.file for each in self._reached(now).values()))
         if is_leader and sums:
             self._level()
             if leads and self._diagnosis is None and narrator.watchdog.is_due(now):
@@ -414,7 +418,7 @@ class Recorder:
     def _share_names(self, now: float) -> None:
         self._narrator.name_hosts(self._addresses)
         names = {host: name for host, name in self._narrator.names.items() if host in self._addresses}
-        file = self._narrator.shared_file(now, self._addresses, self._names.file)
+        file = shared_file(self._reached(now).values(), len(self._addresses), self._names.file)
         if (names, file) != (self._names.names, self._names.file):
             self._names = Names(zlib.crc32(msgspec.json.encode([sorted(names.items()), file])), names, file)
         pulses = self._narrator.fresh(now)
@@ -443,14 +447,15 @@ class Recorder:
                 self._send([host], message)
                 self._sent[host] = message.lines[-1][0] if message.lines else last
 
+    def _reached(self, now: float) -> dict[str, Pulse]:
+        """Returns the pulses of the hosts whose agents are still there."""
+        agent, pulses = self._agent, self._narrator.fresh(now)
+        return {host: each for host, each in pulses.items() if host == agent.host or agent.channel.is_connected(host)}
+
     def _speaker(self) -> list[str]:
         """Returns the host with the lowest rank, whose output people read."""
-        agent = self._agent
-        ranks = [
-            (min(each.rank for each in pulse.processes), host)
-            for host, pulse in self._narrator.fresh(time.monotonic()).items()
-            if pulse.processes and (host == agent.host or agent.channel.is_connected(host))
-        ]
+        pulses = self._reached(time.monotonic()).items()
+        ranks = [(min(each.rank for each in pulse.processes), host) for host, pulse in pulses if pulse.processes]
         return [min(ranks)[1]] if ranks else []
 
     # --- For the status.
