@@ -25,7 +25,7 @@ with theseus_py.Communicator.from_env() as world:
             print("step", flush=True)
         now[0] = os.path.exists("now")
         world.all_reduce(now)
-    if world.rank == world.size - 1:
+    if world.rank == int(os.environ["WORLD_SIZE"]) - 1:
         exec(sys.argv[1])
     world.all_reduce(numpy.zeros(size, "float32"))
 """

@@ -25,6 +25,7 @@ class FindingList:
     def __init__(self) -> None:
         self._told: dict[Key, tuple[float, Finding]] = {}
         self._confirmed: set[Key] = set()
+        self._latest: dict[Key, Finding] = {}  # also those that the budget has held back
         self._missed: dict[Key, float] = {}
         # Separate, so that a note for every NIC of a large job delays no fault.
         self._budgets = {severity: Budget(256, 1 / 60) for severity in ("failure", "fault", "note")}
@@ -48,7 +49,7 @@ class FindingList:
 
     def events(self, time: float, found: Iterable[Finding], reporting: Container[str]) -> list[Event]:
         """Returns what has begun, changed or ended. A part's fault ends only while its host is `reporting`."""
-        present = {each.key: each for each in worst_first(found)}
+        present = self._latest = {each.key: each for each in worst_first(found)}
         self._confirmed |= present.keys() & self._told.keys()
         self._missed = {key: self._missed.get(key, time) for key in self._told if key not in present}
         has_failed = any(each.kind in VERDICT_KINDS for each in present.values())
@@ -72,6 +73,10 @@ class FindingList:
                 events.append(Event(time, "found", finding.text, finding.host, finding=finding))
         return events
 
+    def stand_by(self) -> None:
+        """Notes that another agent leads."""
+        self._latest, self._missed, self._confirmed = {}, {}, set()
+
     def _is_news(self, time: float, finding: Finding) -> bool:
         if finding.key not in self._told:
             return True
@@ -84,7 +89,7 @@ class FindingList:
         """Returns the monitor's claims without those that a shared or a faulty NIC explains."""
         if not (found.slow or found.causes):
             return found
-        of_nics = [each for _, each in self._told.values() if each.nic]
+        of_nics = [each for each in (*self.current, *self._latest.values()) if each.nic]
         shared = {(each.host, each.nic) for each in of_nics if each.kind == "shared"}
         known = shared | {(each.host, each.nic) for each in of_nics if each.severity == "fault"}
         crowded = {host for host, _ in shared}

@@ -189,6 +189,7 @@ class Narrator:
         troubles = {(host, text) for host, pulse in pulses.items() for text in pulse.troubles}
         self.troubles.note({text for _, text in troubles}, now)
         if not writes:
+            self.findings.stand_by()
             if sample is not None:
                 self._thinner.keep(sample)
             return []
