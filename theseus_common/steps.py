@@ -31,14 +31,15 @@ class Steps:
         self.on_optimizer: Callable[[], None] = lambda: None
         self._explicit = self._by_optimizers = 0
         self._in_step: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self._is_hooked = self._is_inside = self._is_captured = False
+        self._is_hooked = self._is_inside = self._is_incomplete = False
         self._set_steps: Callable[[ctypes.c_uint64], int] | None = None
         self._retry_at = 0.0
+        self._while_eager: set[None] | None = set()
 
     @property
     def count(self) -> int:
-        """0 if steps cannot be counted: the replays of a CUDA graph run no hook."""
-        return self._explicit or (0 if self._is_captured else self._by_optimizers)
+        """0 if steps cannot be counted: a compiled optimizer and the replays of a CUDA graph run no hook."""
+        return self._explicit or (0 if self._is_incomplete else self._by_optimizers)
 
     def add(self, count: int) -> None:
         """Counts steps that the program reports itself."""
@@ -59,17 +60,26 @@ class Steps:
         @torch._disable_dynamo
         def count(optimizer: Any) -> None:
             cuda: Any = torch.cuda
-            self._is_captured |= cuda.is_initialized() and cuda.is_current_stream_capturing()
+            self._is_incomplete |= cuda.is_initialized() and cuda.is_current_stream_capturing()
             self._after(optimizer)
+
+        @torch._disable_dynamo
+        def stop_counting() -> None:
+            self._is_incomplete = True
+            self._publish()
 
         def before(*_: Any) -> None:
             self._is_inside = True
 
         def after(optimizer: Any, *_: Any) -> None:
             self.has_stepped = True
-            if not torch.compiler.is_compiling():
+            if torch.compiler.is_compiling():
+                self._while_eager = None
+            else:
                 count(optimizer)
 
+        # A call would break the program's graph. Compiled code does replay assignments, so it drops this object.
+        weakref.finalize(self._while_eager, stop_counting).atexit = False
         register_optimizer_step_pre_hook(before)
         register_optimizer_step_post_hook(after)
 

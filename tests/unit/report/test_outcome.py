@@ -57,7 +57,8 @@ def test_time_and_bandwidth(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("later", "stays"), [([], True), (slow(22, 0.1), False), ([found(DOWN, 22)], False), (slow(22, 0.1, "a", "eth0"), True)]
+    ("later", "stays"),
+    [([], True), (slow(22, 0.1), False), ([found(DOWN, 22)], False), (slow(22, 0.1, "a", "eth0"), True)],
 )
 def test_a_conclusion_replaces_its_suspicions(tmp_path, later, stays):
     suspicion = Event(BEGIN + 20, "network", "one of these two", suspects=(("a", "eth1"), ("b", "eth1")))

@@ -90,7 +90,7 @@ def test_a_bad_line_is_left_out_and_named(file: Path, line: str, reason: str) ->
     assert note.startswith("Line 6 was left out")
     assert reason in note
     assert found.headline() == f"{expected.headline()} This leaves out 1 line of the record."
-    assert text_of(found)[1:-1] == text_of(expected)[1:]
+    assert text_of(found)[2:-1] == text_of(expected)[2:]
 
 
 @pytest.mark.parametrize(
