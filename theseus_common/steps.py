@@ -34,7 +34,6 @@ class Steps:
         self._is_hooked = self._is_inside = self._is_incomplete = False
         self._set_steps: Callable[[ctypes.c_uint64], int] | None = None
         self._retry_at = 0.0
-        self._while_eager: set[None] | None = set()
 
     @property
     def count(self) -> int:
@@ -63,7 +62,6 @@ class Steps:
             self._is_incomplete |= cuda.is_initialized() and cuda.is_current_stream_capturing()
             self._after(optimizer)
 
-        @torch._disable_dynamo
         def stop_counting() -> None:
             self._is_incomplete = True
             self._publish()
@@ -74,12 +72,12 @@ class Steps:
         def after(optimizer: Any, *_: Any) -> None:
             self.has_stepped = True
             if torch.compiler.is_compiling():
-                self._while_eager = None
+                stop_counting()
             else:
                 count(optimizer)
 
-        # A call would break the program's graph. Compiled code does replay assignments, so it drops this object.
-        weakref.finalize(self._while_eager, stop_counting).atexit = False
+        # As by torch.compiler.assume_constant_result: Dynamo calls it once while it traces, and the graph stays whole.
+        vars(stop_counting)["_dynamo_marked_constant"] = True
         register_optimizer_step_pre_hook(before)
         register_optimizer_step_post_hook(after)
 

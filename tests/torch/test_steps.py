@@ -39,7 +39,7 @@ with warnings.catch_warnings():
     with torch._dynamo.config.patch(error_on_recompile=True):
         step()
 assert compiled.param_groups[0]["params"][0].tolist() == [-1.5, -1.5]
-assert steps.count in (0, 20), "a count that has stopped must not be shown as exact"
+assert steps.count == 0, "a count that has stopped must not be shown as exact"
 
 theseus_py.step(3)
 assert counted(optimizer()) == 0 and steps.count == 3
