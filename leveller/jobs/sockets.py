@@ -23,10 +23,13 @@ _SOCK_DIAG_BY_FAMILY = 20
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
 _NLM_F_REQUEST_DUMP = 0x301
 _ESTABLISHED, _LISTEN = 1, 10
-_INFO = 2  # INET_DIAG_INFO
+_INFO, _TOS, _TCLASS = 2, 5, 6  # INET_DIAG_*
+_EXTENSIONS = sum(1 << (each - 1) for each in (_INFO, _TOS, _TCLASS))
 _HEADER = struct.Struct("=IHHII")
 _MESSAGE = struct.Struct("=BBBB2s2s16s16sIQIIIII")  # inet_diag_msg; ports in network order
-_BYTES_ACKED = 120  # of struct tcp_info: tcpi_bytes_acked, u64
+# Of struct tcp_info: snd_mss, rtt, snd_cwnd, total_retrans, bytes_acked, bytes_received, min_rtt, data_segs_out and
+# dsack_dups. An older kernel's is shorter.
+_TCP_INFO = struct.Struct("=16xI48xI8xI16xI16xQQ12xI4xI56xI")
 _LONGEST_WAIT = 2.0
 
 
@@ -40,6 +43,13 @@ class Connection:
     flow: FiveTuple
     inode: int
     sent: int
+    received: int = 0
+    packets: int = 0  # sent with data; this count and the next two have 32 bits
+    retransmitted: int = 0
+    duplicates: int = 0  # retransmissions that the peer has reported as needless
+    window: int = 0  # the congestion window in bytes
+    queued: float = 0.0  # the seconds by which a round trip exceeds the shortest
+    dscp: int = 0
 
 
 def parse_dump(data: bytes, states: int = 1 << _ESTABLISHED) -> tuple[list[Connection], bool]:
@@ -73,11 +83,14 @@ def _connection(body: bytes, states: int) -> Connection | None:
         return None
     ends = [_address(family, each) for each in (source, destination)]
     ports = [int.from_bytes(each, "big") for each in (sport, dport)]
-    sent = 0
-    for kind, value in _attributes(body[_MESSAGE.size :]):
-        if kind == _INFO and len(value) >= _BYTES_ACKED + 8:
-            sent = struct.unpack_from("=Q", value, _BYTES_ACKED)[0]
-    return Connection(FiveTuple("tcp", ends[0], ports[0], ends[1], ports[1]), rest[-1], sent)
+    attributes = dict(_attributes(body[_MESSAGE.size :]))
+    info = attributes.get(_INFO, b"").ljust(_TCP_INFO.size, b"\0")
+    mss, rtt, window, retransmitted, sent, received, least_rtt, packets, duplicates = _TCP_INFO.unpack_from(info)
+    traffic_class = attributes.get(_TCLASS if ":" in ends[0] else _TOS) or b"\0"
+    return Connection(
+        FiveTuple("tcp", ends[0], ports[0], ends[1], ports[1]), rest[-1], sent, received, packets, retransmitted,
+        duplicates, window * mss, max(0, rtt - least_rtt) / 1e6, traffic_class[0] >> 2,
+    )  # fmt: skip
 
 
 def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
@@ -93,7 +106,7 @@ def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
 def _address(family: int, raw: bytes) -> str:
     """IPv4 over an IPv6 socket is IPv4 on the wire."""
     if family == socket.AF_INET:
-        return str(ipaddress.IPv4Address(raw[:4]))
+        return socket.inet_ntoa(raw[:4])
     address = ipaddress.IPv6Address(raw)
     return str(address.ipv4_mapped or address)
 
@@ -104,7 +117,7 @@ def connections(states: int = 1 << _ESTABLISHED) -> list[Connection]:
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, 4) as netlink:
         netlink.settimeout(_LONGEST_WAIT)
         for family in (socket.AF_INET, socket.AF_INET6):
-            request = struct.pack("=BBBBI", family, socket.IPPROTO_TCP, 1 << (_INFO - 1), 0, states)
+            request = struct.pack("=BBBBI", family, socket.IPPROTO_TCP, _EXTENSIONS, 0, states)
             request += bytes(48)  # of any socket
             netlink.send(
                 _HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST_DUMP, 1, 0) + request
