@@ -1,0 +1,1 @@
+"""Turns readings into findings. Pure: no I/O, clock or thread."""
