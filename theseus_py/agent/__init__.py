@@ -6,6 +6,7 @@ this package runs inside the agent:
     ipc/       the Unix socket that ranks and commands connect to
     peers/     authenticated TCP connections to the other agents; plan transfers and NIC probes over them
     raft/      the job log: validation, Raft (by pysyncobj), the journal
+    hardware/  reads and judges the NICs and GPUs of this host
     evidence   collects what `theseus diagnose` judges
     agent      runs these on one event loop
     monitors/  watch the job and publish schedules, such as those that avoid a slow NIC

@@ -49,6 +49,7 @@ class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     failures: int = 0  # so far: errors of communicators, and ends of processes without status 0
     succeeded: bool = False  # all its processes have exited with status 0
     file: str = ""  # the name of its record, unless that cannot be written
+    hardware: bytes = b""  # its encoded Facts (hardware/judges/cluster.py)
 
     @property
     def is_sending(self) -> bool:

@@ -13,6 +13,7 @@ from statistics import median
 
 import msgspec
 
+from theseus_py.agent.hardware.judges.cluster import ClusterJudge
 from theseus_py.agent.recording.findings import FindingList
 from theseus_py.agent.recording.messages import Over, Pulse
 from theseus_py.agent.recording.network import Findings, NetworkEvents
@@ -74,6 +75,7 @@ class Narrator:
         self.names: dict[str, str] = {}  # also of hosts that have left
         self.network = NetworkEvents()
         self.findings, self.watchdog = FindingList(), Watchdog()
+        self._hardware = ClusterJudge()
         self.recent: deque[Event] = deque(maxlen=_EVENTS_KEPT)
         self.counts: Counter[str] = Counter()  # of the events, by `what`
         self.hosts: tuple[Host, ...] = ()
@@ -112,7 +114,9 @@ class Narrator:
     def list_findings(self, now: float, time: float) -> list[AnyLine]:
         """Returns the changes of the job's list."""
         pulses = {host: pulse for host, pulse in self._named(now).items() if pulse.processes}
-        found = [*self.watchdog.findings, *(each for pulse in pulses.values() for each in pulse.findings)]
+        # Also of hosts without processes, which a GPU's fault may have killed.
+        found = [*self.watchdog.findings, *(each for pulse in self._named(now).values() for each in pulse.findings)]
+        found += self._hardware.take(now, {host: pulse.hardware for host, pulse in pulses.items()}, found)
         return self._told(time, self.findings.events(time, found, {*pulses, ""} if pulses else ()))
 
     def relieved(self, now: float) -> set[int]:

@@ -18,6 +18,7 @@ import msgspec
 
 from theseus_py import record
 from theseus_py.agent.evidence import examine, report_of
+from theseus_py.agent.hardware.watch import HardwareWatch
 from theseus_py.agent.ipc.server import Client
 from theseus_py.agent.ipc.wire import Kind as Frame
 from theseus_py.agent.ipc.wire import Packer
@@ -59,6 +60,7 @@ class Recorder:
         self.findings: Callable[[], Findings] = Findings
         self.name = _label(agent.host, socket.gethostname())
         self._folder = record_folder()
+        self._hardware = HardwareWatch()
         self._diagnosis: asyncio.Future[None] | None = None
         self._file: RecordFile | None = None
         self._members: Members | None = None
@@ -76,6 +78,7 @@ class Recorder:
         """Starts the record of another job."""
         self._history, self._narrator = History(), Narrator()
         self._meter, self._relief = Meter(), Relief()
+        self._hardware.close()
         self.relieved: set[int] = set()  # on a voter: as in a pulse, for all hosts
         self._names = Names(0, {})
         self._sent: dict[str, Mark] = {}  # the last line that each host has, or that is on its way there
@@ -131,6 +134,7 @@ class Recorder:
             self._has_failed = True
 
     def close(self) -> None:
+        self._hardware.close()
         with self._guarded():
             if self._leads(time.monotonic()):
                 self._publish(self._narrator.flush())
@@ -153,16 +157,18 @@ class Recorder:
         self._share_file()
         troubles = tuple(sorted({text for each in clients for text in each.reported_trouble if text}))
         self._note_troubles(now, troubles)
+        self._hardware.follow({each.pid: each.flow_page for each in clients}, meter.nics, self.findings().rate)
         if agent.members is None:
             return
         self._pulses += 1
         before, self._schedules = self._schedules, self._schedules_in_use()
         is_news = before != self._schedules or self._pulses % _SCHEDULES_AGAIN in (0, 2, 4)
+        findings, facts = self._hardware.report(self._own_name, [nic.name for nic in meter.nics if meter.sent_by(nic)])
         pulse = Pulse(
             self.name, self._history.last, self._names.digest, meter.processes,
             tuple(Nic(each.name, each.rate) for each in meter.nics), meter.steps, meter.sent,
             healing_map(agent.rank_reports(), self.findings()), troubles, self._schedules if is_news else None,
-            meter.earlier_steps, self._own_relieved(),
+            meter.earlier_steps, self._own_relieved(), findings=findings, hardware=facts.encode(),
             counted_steps=meter.counted_steps, failures=meter.failures, succeeded=meter.has_succeeded,
             file=self._file.path.name if self._is_open and self._file and not self._problem() else "",
         )  # fmt: skip
