@@ -1,4 +1,4 @@
-"""What the agents of a running job read from the real kernel reaches the job's output."""
+"""What the agents of a running job read from the real kernel reaches the job's findings."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ with theseus_py.Communicator.from_env() as world:
         time.sleep(0.1)
         world.all_reduce(numpy.zeros(1 << 18, "float32"))
         if world.rank == 0:
-            print("step", flush=True)
+            print("reduced", flush=True)
 """
 DROP = (
     "add table ip t; add chain ip t c { type filter hook prerouting priority 0; }; "
@@ -43,13 +43,18 @@ def test_a_job_names_loss_a_neighbour_and_an_unplugged_cable(tmp_path: Path) -> 
     with Testbed(hosts=3, nics=3, rate="50mbit", burst=16 << 10) as bed:
         job = bed.launch([sys.executable, "-c", RANK], environment=settings, on_line=lambda _, line: lines.append(line))
 
-        def hear(words: str, times: int = 1) -> None:
-            until(lambda: job.pump(0.1) or sum(words in line for line in lines) >= times, words)
+        def told() -> str:
+            """Notes are only in the record."""
+            job.pump(0.1)
+            return "".join([*lines, *(file.read_text() for file in tmp_path.glob("*.jsonl"))])
 
-        hear("step", 20)
+        def hear(words: str, times: int = 1) -> None:
+            until(lambda: told().count(words) >= times, words)
+
+        hear("reduced", 20)
         assert bed.start(1, ["nft", DROP]).wait(10) == 0
         hear("NIC eth2 of host host1 loses about")
-        assert not [line for line in lines if "is shared" in line]
+        assert "is shared" not in told()
         flow(bed, source=0, sink=2, nic=0, port=7000)
         hear("NIC eth0 of host host0 is shared")
         bed.set_link(2, 1, up=False)

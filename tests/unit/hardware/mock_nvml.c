@@ -19,7 +19,7 @@ typedef struct {
   unsigned instances[2];
 } Event;
 
-volatile int misuses, sessions, sets, registered, hangs, hanging, init_error, error, xid, reasons, state, uncorrected;
+volatile int misuses, sessions, sets, registered, hangs, hanging, init_error, status, xid, reasons, state, uncorrected;
 volatile int pending, failed, pid0, pid1, denies0, megahertz = 2000, lanes = 16;
 static char gpus[2], set;
 
@@ -27,7 +27,7 @@ static char gpus[2], set;
   if (!sessions || !(condition)) return ++misuses, 2
 #define ANSWER(condition, value)        \
   NEED(gpu == gpus + 1 && (condition)); \
-  return error ? error : (*out = (value), 0)
+  return status ? status : (*out = (value), 0)
 
 int nvmlInit_v2(void) { return init_error ? init_error : (++sessions, 0); }
 int nvmlShutdown(void) { NEED(!sets); return --sessions, 0; }

@@ -30,7 +30,10 @@ HEALTHY = {
     f"{PORT}/hw_counters/packet_seq_err": 0,
     f"{PORT}/hw_counters/local_ack_timeout_err": 0,
     f"{PORT}/gid_attrs/ndevs/0": "roce7",
-    **{f"{PORT}/gids/{at}": gid for at, gid in enumerate(["fe80" + ":0000" * 6 + ":0007"] * 2 + [GID] * 2 + [EMPTY] * 2)},
+    **{
+        f"{PORT}/gids/{at}": gid
+        for at, gid in enumerate(["fe80" + ":0000" * 6 + ":0007"] * 2 + [GID] * 2 + [EMPTY] * 2)
+    },
     **{f"{PORT}/gid_attrs/types/{at}": kind for at, kind in enumerate(["IB/RoCE v1", "RoCE v2"] * 3)},
     f"{PCI}/vendor": "0x15b3",
     f"{PCI}/device": "0x1021",
@@ -39,7 +42,12 @@ HEALTHY = {
     f"{PCI}/infiniband/mlx5_7/node_type": "1: CA",
 }
 NO_GID = {f"{PORT}/gids/2": EMPTY, f"{PORT}/gids/3": EMPTY}
-DOWN = {f"{NET}/operstate": "down", f"{NET}/speed": -1, f"{PORT}/state": "1: DOWN", f"{PORT}/rate": "40 Gb/sec (4X QDR)"}
+DOWN = {
+    f"{NET}/operstate": "down",
+    f"{NET}/speed": -1,
+    f"{PORT}/state": "1: DOWN",
+    f"{PORT}/rate": "40 Gb/sec (4X QDR)",
+}
 SLOW = {f"{NET}/speed": 100000, f"{PORT}/rate": "100 Gb/sec (1X NDR)"}
 NARROW = {f"{PCI}/current_link_width": 8}
 
@@ -143,7 +151,9 @@ def test_errors_count_when_they_are_many_and_last(host: Host, counter: str, grow
     assert list(found) == kinds
 
 
-@pytest.mark.parametrize(("share", "found"), [(0.05, {}), (0.5, {"paused": "is paused by its switch for 50 % of the time"})])
+@pytest.mark.parametrize(
+    ("share", "found"), [(0.05, {}), (0.5, {"paused": "is paused by its switch for 50 % of the time"})]
+)
 def test_pauses(share: float, found: dict) -> None:
     judge = NicJudge()
     assert [judge.take(now, NicState(is_up=True), Counters(paused=share * now)) for now in range(5, 30, 5)][-1] == found
@@ -171,7 +181,13 @@ def test_a_link_that_began_low_is_compared_with_its_peers(tmp_path: Path, change
 
 @pytest.mark.parametrize(
     ("own", "nic", "messages", "again", "is_shared"),
-    [(5e9, 1, 9, 0, True), (28e9, 1, 9, 0, False), (28e9, 2, 9, 0, False), (5e9, 1, 0, 0, False), (5e9, 1, 9, 4, False)],
+    [
+        (5e9, 1, 9, 0, True),
+        (28e9, 1, 9, 0, False),
+        (28e9, 2, 9, 0, False),
+        (5e9, 1, 0, 0, False),
+        (5e9, 1, 9, 4, False),
+    ],
     ids=["neighbour", "alone", "detour", "sampled", "retransmitted"],
 )
 def test_sharing_of_a_port(host: Host, own: float, nic: int, messages: int, again: int, is_shared: bool) -> None:

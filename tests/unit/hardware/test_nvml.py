@@ -64,8 +64,8 @@ def driver(built: Path, tmp_path: Path) -> Iterator[Driver]:
         ({"pending": 1}, "gpu_remapping", "next reset"),
         ({"xid": 74}, "gpu_xid", "Xid 74, an NVLink error"),
         ({"xid": 79}, "gpu_lost", "off the bus"),
-        ({"error": 15}, "gpu_lost", "off the bus"),
-        ({"error": 999}, "gpu_unresponsive", "unknown error"),
+        ({"status": 15}, "gpu_lost", "off the bus"),
+        ({"status": 999}, "gpu_unresponsive", "unknown error"),
         ({"lanes": 4}, "pcie_narrow", "x4, against x16"),
     ],
 )
@@ -83,7 +83,7 @@ def test_a_fault_is_named_alone(driver: Driver, values: dict, kind: str, words: 
         {"state": 8, "lanes": 8},
         {"reasons": 0x20, "megahertz": 1950},
         {"xid": 31},
-        {"error": 3},
+        {"status": 3},
     ],
     ids=["power cap", "idle", "saving power", "warm", "the program's bug", "not supported"],
 )
@@ -120,7 +120,9 @@ def test_a_driver_that_hangs_is_named(driver: Driver, tmp_path: Path) -> None:
     for _ in range(61):
         assert not watch.report("h", [])[0]
         watch.follow({os.getpid(): None}, [], 0)
-    assert [each.text for each in watch.report("h", [])[0]] == ["the GPU driver of host h has stopped answering queries"]
+    assert [each.text for each in watch.report("h", [])[0]] == [
+        "the GPU driver of host h has stopped answering queries"
+    ]
     watch.close()
     driver["hangs"].value = 0
     until(lambda: not driver["sessions"].value, "the watch's thread")

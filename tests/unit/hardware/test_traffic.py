@@ -68,7 +68,9 @@ def test_only_clean_traffic_ends_the_finding() -> None:
     cluster.run(20, MESH, [])
     cluster.run(6, MESH, INTO_B)
     cluster.run(100, [], [])
-    assert [each.text for each in cluster.found] == ["NIC eth0 of host b loses about 3 % of the packets that it receives"]
+    assert [each.text for each in cluster.found] == [
+        "NIC eth0 of host b loses about 3 % of the packets that it receives"
+    ]
     assert cluster.run(20, MESH, ["ab"]) | cluster.run(20, MESH, []) == {("lossy", "b")}
     assert not cluster.found
 

@@ -13,7 +13,7 @@ from theseus_py.agent.hardware.judges.cluster import Device, Facts
 from theseus_py.agent.hardware.judges.gpu import GpuJudge
 from theseus_py.agent.hardware.judges.nic import NicJudge
 from theseus_py.agent.hardware.judges.symptoms import Part, Symptoms
-from theseus_py.agent.hardware.judges.traffic import Load, LossJudge, SharingJudge, rdma_loads, tcp_load
+from theseus_py.agent.hardware.judges.traffic import LossJudge, SharingJudge, rdma_loads, tcp_load
 from theseus_py.agent.hardware.readers.nvml import Gpu, Nvml, uses_cuda
 from theseus_py.agent.hardware.readers.sysfs import NicReader
 from theseus_py.agent.hardware.readers.traffic import RdmaReader, TcpReader

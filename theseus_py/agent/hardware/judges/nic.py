@@ -103,7 +103,7 @@ class NicJudge:
             found["link_errors"] = f"receives {percent(damaged / (received + damaged))} of its packets damaged"
         if sent and again >= max(_LEAST_EVENTS, _RETRANSMITTED * sent):
             found["retransmits"] = (
-                f"retransmits after {percent(again / sent)} of its RDMA packets, which may be lost anywhere on their way"
+                f"retransmits after {percent(again / sent)} of its RDMA packets, lost here or further on"
             )
         if max(paused, pausing) > _PAUSED * (now - then):
             what = "is paused by its switch" if paused >= pausing else "pauses its switch"

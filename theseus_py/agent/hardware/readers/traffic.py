@@ -15,7 +15,9 @@ from theseus_py.agent.hardware.readers.sysfs import port_traffic
 __all__ = ["RdmaReader", "TcpReader"]
 
 _WRAP = 1 << 32  # of tcp_info's counts of packets
-_MOST_COUNTER_BYTES = 32 * 1024  # of a flow page, for 1024 rows; reading more would hold the interpreter's lock too long
+_MOST_COUNTER_BYTES = (
+    32 * 1024
+)  # of a flow page, for 1024 rows; reading more would hold the interpreter's lock too long
 
 
 class TcpReader:
