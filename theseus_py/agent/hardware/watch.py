@@ -75,11 +75,11 @@ class HardwareWatch:
         pages = tuple(page for page in self._pages.values() if page is not None)
         is_whole = len(pages) == len(ranks) and 0 not in ranks  # all ranks in other pid namespaces have the pid 0
         job = Job(frozenset(ranks), tuple(nic for nic in nics if nic.name != "lo"), pages if is_whole else (), usual)
-        if ranks and not self._pollers:
-            self._pollers = [_Poller(each, job) for each in (Nics(self._sysfs), Traffic(self._sysfs), Gpus(self._nvml))]
         for poller in self._pollers:
             poller.job = job
             poller.pulses += 1
+        if ranks and not self._pollers:
+            self._pollers = [_Poller(each, job) for each in (Nics(self._sysfs), Traffic(self._sysfs), Gpus(self._nvml))]
 
     def report(self, host: str, used: Collection[str]) -> tuple[tuple[Finding, ...], Facts]:
         """Returns the latest findings and facts of the GPUs, and of the NICs that the job has `used`."""
