@@ -175,7 +175,7 @@ def test_a_link_that_began_low_is_compared_with_its_peers(tmp_path: Path, change
     for number, files in enumerate(changes):
         host = Host(tmp_path / str(number))
         assert not host.after(3, files)
-        facts[f"h{number}"] = host.result.facts
+        facts[f"h{number}"] = host.result.facts.encode()
     assert [(each.kind, each.host) for each in ClusterJudge().take(0, facts, [])] == expected
 
 

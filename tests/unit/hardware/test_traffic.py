@@ -29,7 +29,7 @@ class Cluster:
             for host, judge in self.hosts.items():
                 own = [Transfer("eth0", to, True, 10**6, 0, 1000, 0, 20000) for at, to in paths if at == host]
                 own = [each._replace(**{"lost": 30, **how}) if host + each.peer in lossy else each for each in own]
-                facts[host] = Facts((), ((host, "eth0"),), judge.take(self.now, own))
+                facts[host] = Facts((), ((host, "eth0"),), judge.take(self.now, own)).encode()
             self.found = self.leader.take(self.now, facts, self.known)
             said |= {(each.kind, each.host) for each in self.found}
         return said

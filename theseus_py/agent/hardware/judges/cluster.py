@@ -36,6 +36,10 @@ class Facts(msgspec.Struct, frozen=True, array_like=True):
     addresses: tuple[tuple[str, str], ...] = ()  # each with the name of its NIC
     paths: tuple[PathLoss, ...] = ()
 
+    def encode(self) -> bytes:
+        """They seldom change, so they travel as bytes that the leader decodes only then."""
+        return msgspec.msgpack.encode(self)
+
 
 class _Path(NamedTuple):
     ends: tuple[_End, _End]
@@ -48,17 +52,28 @@ class ClusterJudge:
 
     def __init__(self) -> None:
         self._due = 0.0
+        self._encoded: Mapping[str, bytes] = {}
+        self._facts: dict[str, Facts] = {}
+        self._low: list[Finding] = []
         self._found: list[Finding] = []
         self._named: set[_End] = set()
         self._unexplained_at: float | None = None
 
-    def take(self, now: float, hosts: Mapping[str, Facts], known: Collection[Finding]) -> list[Finding]:
-        """Returns what adds to the hosts' own findings, which are `known`. `hosts` is by name."""
+    def take(self, now: float, hosts: Mapping[str, bytes], known: Collection[Finding]) -> list[Finding]:
+        """Returns what adds to the hosts' own findings, which are `known`. `hosts` has their facts by name."""
         if now >= self._due:
             self._due = now + _EVERY_SECONDS
-            self._found = [*_below_peers(hosts), *self._losses(now, hosts, known)]
+            self._decode(hosts)
+            self._found = self._low + self._losses(now, self._facts, known)
         keys = {each.key for each in known}
         return [each for each in self._found if each.key not in keys]
+
+    def _decode(self, hosts: Mapping[str, bytes]) -> None:
+        before = self._facts
+        changed = {host: _decoded(raw) for host, raw in hosts.items() if raw != self._encoded.get(host)}
+        self._encoded, self._facts = hosts, {host: changed.get(host) or before[host] for host in hosts}
+        if hosts.keys() != before.keys() or any(new.devices != before[host].devices for host, new in changed.items()):
+            self._low = list(_below_peers(self._facts))
 
     def _losses(self, now: float, hosts: Mapping[str, Facts], known: Iterable[Finding]) -> list[Finding]:
         explained = {(each.host, each.nic) for each in known if each.severity != "note" or each.kind == "shared"}
@@ -75,6 +90,13 @@ class ClusterJudge:
         elif now >= self._unexplained_at + _SETTLE_SECONDS:
             found.append(_of_paths(rest))
         return found
+
+
+def _decoded(raw: bytes) -> Facts:
+    try:
+        return msgspec.msgpack.decode(raw, type=Facts)
+    except (msgspec.DecodeError, RecursionError):  # an agent of another release
+        return Facts()
 
 
 def _below_peers(hosts: Mapping[str, Facts]) -> Iterator[Finding]:
@@ -96,9 +118,11 @@ def _below_peers(hosts: Mapping[str, Facts]) -> Iterator[Finding]:
 
 
 def _paths(hosts: Mapping[str, Facts]) -> list[_Path]:
-    """Returns the paths between the job's NICs; none if all are clean."""
-    if not any(facts.paths and facts.paths[0].share for facts in hosts.values()):  # the worst comes first
+    """Returns the lossy paths between the job's NICs, and the clean ones that share an end with them."""
+    senders = {host for host, facts in hosts.items() if facts.paths and facts.paths[0].share}  # the worst comes first
+    if not senders:
         return []
+    receivers = {each.peer for host in senders for each in hosts[host].paths if each.share}
     owners: dict[str, _End | None] = {}
     for host, facts in hosts.items():
         for address, nic in facts.addresses:
@@ -107,7 +131,7 @@ def _paths(hosts: Mapping[str, Facts]) -> list[_Path]:
         _Path(((host, each.nic), peer), each.share, each.window)
         for host, facts in hosts.items()
         for each in facts.paths
-        if (peer := owners.get(each.peer)) is not None
+        if (host in senders or each.peer in receivers) and (peer := owners.get(each.peer)) is not None
     ]
 
 
