@@ -37,7 +37,8 @@ def test_a_drivers_counters_are_read_by_name(bed: Testbed) -> None:
 
 @pytest.mark.realtime
 @pytest.mark.skipif(shutil.which("nft") is None, reason="nft is missing: install nftables")
-def test_a_job_names_loss_a_neighbour_and_an_unplugged_cable(tmp_path: Path) -> None:
+def test_a_job_names_loss_a_neighbour_and_an_unplugged_cable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("THESEUS_AGENT")
     lines: list[str] = []
     settings = {"THESEUS_STATE_DIR": str(tmp_path / "state"), "THESEUS_RECORD_DIR": str(tmp_path)}
     with Testbed(hosts=3, nics=3, rate="50mbit", burst=16 << 10) as bed:
