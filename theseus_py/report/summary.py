@@ -149,7 +149,8 @@ class Summary:
 
     def _slow_nics_text(self, kinds: Mapping[Any, int]) -> str:
         nics, healed = len(self.by_nic), sum(fault.healed is not None for fault in self.faults)
-        if not nics and self.record.switches:
+        is_explained = any(each.finding.nic for each in self.episodes)
+        if not nics and self.record.switches and not is_explained:
             did = "healed around" if kinds["healed"] else "tried to avoid"
             said = f"The job {did} something slow, but no NIC was proved to be the cause."
         elif not nics:

@@ -39,7 +39,7 @@ RULES = {
     "retransmits": Rule("note", 3, 120),
     "paused": Rule("note", 3, 120),
     "shared": Rule("note", 1, 20),
-    "gpu_lost": Rule("failure", 1, math.inf),
+    "gpu_lost": Rule("fault", 1, math.inf),
     "gpu_unresponsive": Rule("fault", 5, 30),
     "gpu_xid": Rule("fault", 1, math.inf),
     "gpu_memory": Rule("fault", 1, math.inf),
