@@ -17,13 +17,15 @@ from typing import Any
 __all__ = ["Steps", "steps"]
 
 _RETRY_SECONDS = 1.0  # looking for a library that is not loaded searches the disk
+# A program may then go on in a CUDA graph, and LEVELLER reads no log once it has been told of a step.
+_WARM_UP_STEPS = 16
 
 
 class Steps:
     """The count, and the hooks that feed it.
 
     has_stepped: set by every step and by every optimizer; Hermod clears it
-    on_optimizer: called for each step that the optimizers count in a process with communicators
+    on_optimizer: called for each step that the optimizers count after a warm-up, in a process with communicators
     """
 
     def __init__(self) -> None:
@@ -89,8 +91,9 @@ class Steps:
         if id(optimizer) in self._in_step or not self._in_step:
             self._in_step.clear()
             self._by_optimizers += 1
-            if not self._explicit and self._publish():
-                self.on_optimizer()
+            if not self._explicit and self._publish() and self.count > _WARM_UP_STEPS:
+                with contextlib.suppress(Exception):  # the program has not asked for this, and must not fail by it
+                    self.on_optimizer()
         self._in_step[id(optimizer)] = optimizer
 
     def _publish(self) -> bool:

@@ -25,17 +25,17 @@ def report_of(agent: AgentView, pages: Iterable[CallWatch]) -> Host:
     return Host(agent.host, agent.name_of(agent.host), tuple(each.report(now) for each in pages))
 
 
-async def _ask(agent: AgentView, finished: Container[str] = ()) -> tuple[list[bytes], tuple[str, ...]]:
+async def _ask(agent: AgentView, excused: Container[str] = ()) -> tuple[list[bytes], tuple[str, ...]]:
     """Returns the hosts' reports as JSON, and the names of those that are silent."""
     rows = [] if agent.members is None else agent.members.rows
-    hosts = [host for host, _ in rows if host not in finished or agent.channel.is_connected(host)]
+    hosts = [host for host, _ in rows if host not in excused or agent.channel.is_connected(host)]
     reports = await agent.inquiry.ask(hosts)
-    return list(reports.values()), tuple(agent.name_of(h) for h in hosts if h not in reports and h not in finished)
+    return list(reports.values()), tuple(agent.name_of(h) for h in hosts if h not in reports and h not in excused)
 
 
-async def examine(agent: AgentView, finished: Container[str], judge: Callable[[Evidence], _Result]) -> _Result:
-    """Judges on a thread, so that Raft goes on. The agents of `finished` hosts may have exited."""
-    reports, silent = await _ask(agent, finished)
+async def examine(agent: AgentView, excused: Container[str], judge: Callable[[Evidence], _Result]) -> _Result:
+    """Judges on a thread, so that Raft goes on. `excused` hosts have finished or are alive, even if silent."""
+    reports, silent = await _ask(agent, excused)
     decode = msgspec.json.Decoder(Host).decode
     return await asyncio.to_thread(lambda: judge(Evidence(tuple(decode(each) for each in reports), silent)))
 

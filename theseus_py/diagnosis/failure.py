@@ -50,6 +50,10 @@ def first_failure(evidence: Evidence, held_up: Finding | None = None, since: flo
     failures = [each for each in _failures(job) if each.age <= since]
     if not failures:
         return None
+    # These may have called _exit at their end, so they count only beside a certain failure.
+    vanished = (each for each in job.actors if each.process.status is None and not each.main.closed)
+    known = {each.actor for each in failures if each.member is None}
+    failures += [_Failure(age, a) for a in vanished if a not in known and (age := a.process.ended) and age <= since]
     first = max(failures, key=_precedence)
     found = _explained(job, first, held_up)
     text = found.text
@@ -57,6 +61,8 @@ def first_failure(evidence: Evidence, held_up: Finding | None = None, since: flo
         text += f"; {alike} more ended alike within a second"
     if evidence.unanswered and found.kind not in ("mismatch", "hang"):
         text += f"; {_hosts_text(evidence.unanswered)} did not answer, and may have failed earlier"
+        if not _is_crash(first):
+            found = msgspec.structs.replace(found, host="", ranks=())
     return msgspec.structs.replace(found, text=text)
 
 
@@ -99,15 +105,14 @@ def _lacks(member: Member, request: int) -> bool:
     return bool(request) and is_known and not has_entered(member, request)
 
 
+def _is_crash(failure: _Failure) -> bool:
+    """Whether it is no consequence: launchers stop the survivors, and PyTorch aborts those that get an error."""
+    status = failure.actor.process.status or 0
+    return failure.member is None and status < 0 and status not in (*_STOPS, -signal.SIGABRT)
+
+
 def _precedence(failure: _Failure) -> float:
-    """Launchers stop the survivors, and PyTorch aborts those that get an error."""
-    process = failure.actor.process
-    if failure.member is not None:
-        return failure.age + _SKEW_SECONDS
-    is_crash = process.ended is not None and (process.status is None or process.status < 0)
-    if is_crash and process.status not in (*_STOPS, -signal.SIGABRT):
-        return failure.age + 2 * _SKEW_SECONDS
-    return failure.age
+    return failure.age + _SKEW_SECONDS * (2 if _is_crash(failure) else failure.member is not None)
 
 
 def _is_alike(one: _Failure, first: _Failure) -> bool:
@@ -117,30 +122,37 @@ def _is_alike(one: _Failure, first: _Failure) -> bool:
 
 def _explained(job: Job, first: _Failure, held_up: Finding | None) -> Finding:
     actor, member = first.actor, first.member
-    if member is None:
-        what = f"{actor} {_ending_text(actor)}"
-        last = actor.history[-1] if actor.history else None
-    else:
-        what = f"{job.communicators[member.communicator]} failed: {member.failure.partition('; diagnosis: ')[0]}"
-        # All ranks get the error, also one that has not come to the call.
-        calls = [
-            (its, its.calls[-1]) for _, its in job.communicators[member.communicator].members.values() if its.calls
-        ]
-        last = max(calls, key=lambda each: (each[1].request, each[0] is member), default=None)
+    what, last = _described(job, first)
     if last and (mismatch := mismatch_in(job.communicators[last[0].communicator])):
         return mismatch.listed("failure")
-    if held_up and held_up.ranks and (member is not None or actor.main.rank not in held_up.ranks):
-        kind = "mismatch" if held_up.kind == "mismatch" else "hang"
-        return msgspec.structs.replace(held_up, kind=kind, severity="failure", text=f"{held_up.text}; then {what}")
-    if last is not None:
-        where = f"{call_text(last[1])} on {job.communicators[last[0].communicator]}"
-        if absent := _absent(job, *last, first.age):
-            return listed("hang", "failure", f"{names_of(absent)} did not enter {where}; then {what}", absent)
+    where = last and f"{call_text(last[1])} on {job.communicators[last[0].communicator]}"
+    if held_up and member is None and actor.main.rank in held_up.ranks:
+        held_up = None
+    elif not held_up and last and (absent := _absent(job, *last, first.age)):
+        held_up = listed("not_entered", "note", f"{names_of(absent)} has not entered {where}", absent)
+    is_stopped = member is None and actor.process.status in _STOPS
+    # A kill or a preemption may come during a checkpoint, which looks like a hang.
+    if held_up and (held_up.severity != "note" or not (is_stopped or _is_crash(first))):
+        return msgspec.structs.replace(held_up, kind="hang", severity="failure", text=f"{held_up.text}; then {what}")
+    if held_up:
+        what += f"; the job was waiting: {held_up.text}"
+    elif where:
         what += f"; {'its' if member is None else 'the'} last call was {where}"
     if member is not None:
         return listed("failed", "failure", f"on {actor}, {what}", [actor])
-    is_stopped = actor.process.status in _STOPS
     return Finding("terminated", "failure", what) if is_stopped else listed("died", "failure", what, [actor])
+
+
+def _described(job: Job, first: _Failure) -> tuple[str, tuple[Member, Call] | None]:
+    """Returns what has happened, and in which call."""
+    actor, member = first.actor, first.member
+    if member is None:
+        return f"{actor} {_ending_text(actor)}", actor.history[-1] if actor.history else None
+    communicator = job.communicators[member.communicator]
+    # All ranks get the error, also one that has not come to the call.
+    calls = [(its, its.calls[-1]) for _, its in communicator.members.values() if its.calls]
+    last = max(calls, key=lambda each: (each[1].request, each[0] is member), default=None)
+    return f"{communicator} failed: {member.failure.partition('; diagnosis: ')[0]}", last
 
 
 def _absent(job: Job, member: Member, call: Call, failed: float) -> list[Actor]:

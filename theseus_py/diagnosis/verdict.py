@@ -116,7 +116,8 @@ def holding_up(evidence: Evidence) -> list[Listed]:
     """Returns the causes of long waits, for the job's list."""
     waits = _waits(Job(evidence.living()))
     if evidence.unanswered and any(each.kind == "unreported" for each in waits):
-        waits = [_no_answer(evidence), *(each for each in waits if each.kind != "unreported")]
+        host = evidence.unanswered[0] if len(evidence.unanswered) == 1 else ""
+        return [Listed("no_answer", WAIT_KINDS["no_answer"], _no_answer(evidence).summary, host)]
     return [each.listed(WAIT_KINDS.get(each.kind, "failure")) for each in waits]
 
 

@@ -73,6 +73,23 @@ def test_a_rank_that_dies_in_its_checkpoint_has_not_hung():
     assert first_failure(ended({5: (1.0, -9)}, waiting_for(5, 60)).evidence(), WAIT).kind == "died"
 
 
+@pytest.mark.parametrize(("status", "kind", "ranks"), [(-9, "died", (0,)), (-15, "terminated", ())])
+def test_a_kill_or_a_preemption_during_a_checkpoint_is_not_the_writers_hang(status, kind, ranks):
+    found = first_failure(ended({0: (1.0, status)}, waiting_for(5, 9)).evidence(), WAIT)
+    assert (found.kind, found.ranks) == (kind, ranks) and WAIT.text in found.text
+
+
+def test_a_rank_whose_signal_is_not_known_comes_before_those_that_the_launcher_stops():
+    assert first_failure(ended({5: (1.0, None), 4: (0.9, -15)}).evidence()).ranks == (5,)
+
+
+def test_a_host_without_power_is_blamed_and_not_the_rank_that_times_out():
+    scene = waiting_for(5, 600)
+    (silent,) = holding_up(scene.evidence(1, unanswered=("h1",)))
+    evidence = ended({0: (1.0, -6)}, scene).evidence(1, unanswered=("h1",))
+    assert [first_failure(evidence, each).host for each in (silent, None)] == ["h1", ""]
+
+
 def test_a_silent_host_may_have_failed_first():
     assert "host h1 did not answer" in first_failure(ended({0: (1.0, -6)}).evidence(1, unanswered=("h1",))).text
 

@@ -468,8 +468,7 @@ def test_a_removed_file_begins_with_its_header_again(tmp_path, monkeypatch):
 def test_a_shared_folder_gets_a_second_copy_only_when_the_first_ends(tmp_path, monkeypatch, is_shared, takes_over):
     monkeypatch.setattr(files, "_WAIT_SECONDS", 60)
     other, record = files.new_path(tmp_path, "job", "a", EPOCH), files.RecordFile(tmp_path / "b.jsonl")
-    if is_shared:
-        other.touch()
+    other.write_text("header\none\n" if is_shared else "")  # an empty one is left by a full disk
     record.append(b"header")
     eventually(record.path.exists, "the file begins")
     record.defer_to(other.name)

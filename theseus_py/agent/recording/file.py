@@ -82,7 +82,7 @@ class RecordFile:
         self._waiting = bytearray()
         self._changed = threading.Condition()
         self._is_closed = False
-        self._other = ""
+        self._other, self._missed_at = "", math.inf
         self._stands_by_for: Path | None = None
         self._thread = threading.Thread(target=self._run, name="record", daemon=True)
         self._thread.start()
@@ -165,7 +165,13 @@ class RecordFile:
 
     def _stands_by(self, other: str) -> bool:
         """Moves the file into memory if the other copy is there."""
-        is_there = bool(other) and self.path.with_name(other).is_file()
+        is_there = False
+        with contextlib.suppress(OSError):  # on a full disk, the other host may have made only a beginning
+            is_there = bool(other) and 2 * self.path.with_name(other).stat().st_size > (self._size or 0)
+        # A host that takes over needs a moment, in which not all others should write the whole record.
+        self._missed_at = min(self._missed_at, time.monotonic()) if other and not is_there else math.inf
+        if self._stands_by_for and not self._is_closed and 0 <= time.monotonic() - self._missed_at < _HANG_SECONDS:
+            return True
         if is_there and self._stands_by_for is None:
             written = self._header
             with contextlib.suppress(FileNotFoundError):

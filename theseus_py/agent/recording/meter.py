@@ -119,6 +119,7 @@ class Meter:
         self._left: list[_Watched] = []  # that have disconnected since the last measurement
         self._ended: deque[_Watched] = deque(maxlen=_MOST_ENDED)
         self._ended_failures = 0
+        self._has_crashed = False
         self._measured_at = time.monotonic()
 
     def follow(self, clients: Iterable[Client]) -> None:
@@ -128,6 +129,7 @@ class Meter:
         for client in (each for each in clients if each not in self._watched):
             same = [each for each in (*self._left, *self._ended) if each.client.nonce == client.nonce]
             beside = next(iter([*same, *self._watched.values()]), None)
+            self._has_crashed &= bool(self._watched or same)  # a restart of the job begins anew
             self._watched[client] = _Watched(client, beside.first_step if beside else self._program_steps())
         if self._counted is None or self._counted.client not in self._watched:
             self._counted = min(self._watched.values(), key=lambda each: each.client.pid, default=None)
@@ -148,7 +150,7 @@ class Meter:
 
     @property
     def has_succeeded(self) -> bool:
-        return bool(self._ended) and not self._watched and all(each.page.exit_status() == 0 for each in self._ended)
+        return bool(self._ended) and not self._watched and not self._has_crashed
 
     @property
     def pace(self) -> float | None:
@@ -211,7 +213,8 @@ class Meter:
             self._ended_failures += each.page.errors
             if each.page.has_ended():
                 self._ended.append(each)
-                self._ended_failures += each.page.exit_status() != 0
+                if each.page.exit_status() != 0:
+                    self._ended_failures, self._has_crashed = self._ended_failures + 1, True
         self._left.clear()
         self.processes = tuple(found for each in watched if (found := each.measure(now)).rank >= 0)
         self.sent = sum(each.flows.sent for each in watched)

@@ -404,7 +404,9 @@ class Recorder:
         """Tells the result at once, since the agents of a failed job have only seconds left."""
         question = narrator.watchdog.question(time.monotonic())
         try:
-            answer = await examine(self._agent, narrator.finished(), question.answer)
+            answer = await examine(
+                self._agent, {*narrator.finished(), *self._reached(question.asked_at)}, question.answer
+            )
         except Exception:
             _log.exception("the diagnosis failed")
             return
