@@ -28,6 +28,11 @@ inline constexpr int kLaterKinds = -(1 << 15);  // of later versions
 // The states of events.
 inline constexpr int kStepOnNetwork = 9;
 inline constexpr int kOperationRuns = 19;
+inline constexpr int kKernelChannelStops = 22;
+
+struct GroupCallEvent {
+  bool captured;
+};
 
 struct CollectiveCallEvent {
   const char* function;
@@ -46,6 +51,7 @@ struct CollectiveEvent {
   size_t count;
   int root;
   const char* type;
+  uint8_t channels;
 };
 
 struct TransferEvent {
@@ -54,6 +60,12 @@ struct TransferEvent {
   const char* type;
   size_t count;
   int peer;
+  uint8_t channels;
+};
+
+struct KernelChannelEvent {
+  uint8_t channel;
+  uint64_t stamp;  // of the GPU's clock, in ns
 };
 
 struct ProxyOperationEvent {
@@ -80,6 +92,8 @@ struct Event {
   [[no_unique_address]] Time time;
   union {
     CollectiveCallEvent call;
+    GroupCallEvent group;
+    KernelChannelEvent kernel;
     CollectiveEvent collective;
     TransferEvent transfer;
     ProxyOperationEvent operation;
@@ -90,6 +104,7 @@ using Event5 = Event<uint64_t, NoTimestamp>;
 using Event8 = Event<uint64_t, Timestamp>;
 static_assert(offsetof(Event5, call) == 24 && offsetof(Event8, call) == 40);
 
+// Where a kernel's channel stops, `bytes` is its stamp.
 struct StepState {
   size_t bytes;
 };

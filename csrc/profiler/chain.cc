@@ -19,6 +19,7 @@ constexpr int kLocalBits = 13;
 int bits_that_raise(uint64_t kind) {
   constexpr int kBelowTask = kOfProxy | kKernelChannel | kLaterKinds;
   switch (kind) {
+    case kKernelChannel: return kKernelChannel | kLaterKinds;
     case kProxyStep: return kProxyStep | kNetwork;
     case kProxyOperation: return kOfProxy;
     case kCollective: return kCollective | kBelowTask;
@@ -73,6 +74,11 @@ bool Chain::site_is_open() {
   return std::ranges::any_of(members_, [](const auto& each) { return each.second.has_site; });
 }
 
+void Chain::publish(void* context) {
+  const std::shared_lock lock(mutex_);
+  if (const auto found = members_.find(context); found != members_.end()) found->second.masks->publish();
+}
+
 // Under PXN, a proxy raises events with the context and the parent of another process. A profiler does not follow
 // such a parent. The site's gets its context of the same communicator in this process.
 Chain::Route Chain::route(void* context, uint64_t kind, void* parent, int pid) {
@@ -99,7 +105,7 @@ Chain::Route Chain::route(void* context, uint64_t kind, void* parent, int pid) {
 
 void* Chain::join(uint64_t kind, HandlePair handles) {
   void* const number =
-      handles.own == nullptr ? nullptr : ((kind & kOfProxy) != 0 ? proxy_events_ : calls_).add(handles);
+      handles.own == nullptr ? nullptr : ((kind & (kOfProxy | kKernelChannel)) != 0 ? proxy_events_ : calls_).add(handles);
   return number != nullptr ? number : handles.site;
 }
 

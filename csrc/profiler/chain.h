@@ -26,6 +26,8 @@ class Chain {
   // Returns the two contexts.
   HandlePair close(void* context);
   bool site_is_open();
+  // Gives NCCL the masks as they are now.
+  void publish(void* context);
 
   struct Route {
     HandlePair contexts;
@@ -104,6 +106,7 @@ class ChainedPlugin {
     HandlePair made;
     void* const given = std::exchange(parent, route.parents.own);
     (void)own_->start(route.contexts.own, &made.own, event);
+    if (uint64_t{event->kind} == kGroupCall) chain_->publish(context);  // a capture changes our mask
     parent = route.parents.site;
     if (route.to_site) (void)site_->start(route.contexts.site, &made.site, event);
     parent = given;

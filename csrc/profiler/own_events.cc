@@ -9,6 +9,8 @@
 
 #include "drivers/nccl/one_rank_guard.h"
 #include "drivers/nccl/pat_guard.h"
+#include "drivers/nccl/plugin_library.h"
+#include "profiler/event_mask.h"
 #include "profiler/watcher.h"
 
 namespace theseus::profiler {
@@ -29,10 +31,10 @@ enum Role : uint8_t { kCall, kOperation, kRelayed, kStep };
 struct Handle {
   uint64_t role : 2;
   uint64_t slot : 12;
-  uint64_t link : 18;
-  uint64_t request : 32;
+  uint64_t link : 18;  // of a call: its ticket plus 1, if it is timed
+  uint64_t request : 32;  // of a call's channel: its number
 };
-static_assert(kSlots == 1 << 12 && 2 * kMostRanks == 1 << 18);
+static_assert(kSlots == 1 << 12 && 2 * kMostRanks == 1 << 18 && KernelTimes::kTickets < 1 << 18);
 
 std::atomic<int> own_pid{0};
 
@@ -76,24 +78,59 @@ void* start_step(void* parent) {
   return std::bit_cast<void*>(handle);
 }
 
-void* start_collective(void* context, const char* function, const char* type, size_t count) {
-  Watched* const watched = watched_of(context);
-  if (watched == nullptr) return nullptr;
-  return std::bit_cast<void*>(Handle{kCall, 0, 0, watched->enter_collective(function, type, count)});
+// A call in a graph is no request: NCCL may report its launches only on some ranks.
+Handle enter_call(Watched& watched, const CollectiveCallEvent& call) {
+  if (call.function != nullptr && std::string_view(call.function) == "Broadcast") watched.kernels().enter_broadcast(call.captured);
+  if (call.captured) EventMask::instance().capture(watched.identity().hosts);
+  return {kCall, 0, 0, call.captured ? 0 : watched.enter_collective(call.function, call.type, call.count)};
 }
 
-// A call in a graph is no request: NCCL reports its launches only on some ranks. Version 4 does not tell them apart.
+template <class Task>
+Handle launch_call(Watched& watched, const Task& task, uint32_t request) {
+  if (EventMask::instance().times_kernels())
+    return {kCall, 0, watched.launch(task.function, task.type, task.count, task.channels) + 1, request};
+  watched.kernels().miss();
+  return {kCall, 0, 0, request};
+}
+
+template <class AnyEvent>
+Handle follow_call(Watched& watched, uint32_t slot, const AnyEvent& event) {
+  const auto parent = std::bit_cast<Handle>(event.parent);
+  switch (static_cast<uint64_t>(event.kind)) {
+    case kGroupCall:
+      if (event.group.captured) EventMask::instance().capture(watched.identity().hosts);
+      watched.kernels().begin_group();
+      return {};
+    case kCollectiveCall: return enter_call(watched, event.call);
+    case kGroup:
+      EventMask::instance().count_launch(now_ns());
+      watched.kernels().begin_launch();
+      return {};
+    case kCollective: {
+      // Version 4 has no event for the call itself, and does not tell a graph's apart.
+      const CollectiveEvent& task = event.collective;
+      constexpr bool kEnters = std::is_same_v<AnyEvent, Event4>;
+      return launch_call(watched, task, kEnters ? watched.enter_collective(task.function, task.type, task.count) : static_cast<uint32_t>(parent.request));
+    }
+    case kTransfer:
+      watched.enter_transfer(event.transfer.function, event.transfer.type, event.transfer.count, event.transfer.peer);
+      return launch_call(watched, event.transfer, 0);
+    case kKernelChannel:
+      if (parent.link == 0) return {};
+      return {kCall, slot, 0, watched.kernels().start_channel(parent.link - 1, event.kernel.channel, event.kernel.stamp)};
+    default: return {};
+  }
+}
+
 template <class AnyEvent>
 [[gnu::noinline]] void* start_call(void* context, const AnyEvent& event) {
-  const auto kind = static_cast<uint64_t>(event.kind);
-  if (kind == kCollectiveCall && !event.call.captured)
-    return start_collective(context, event.call.function, event.call.type, event.call.count);
-  if (kind == kCollective && std::is_same_v<AnyEvent, Event4>)
-    return start_collective(context, event.collective.function, event.collective.type, event.collective.count);
-  if (kind == kCollective) return event.parent;
-  if (Watched* const watched = kind == kTransfer ? watched_of(context) : nullptr)
-    watched->enter_transfer(event.transfer.function, event.transfer.type, event.transfer.count, event.transfer.peer);
-  return nullptr;
+  Watched* const watched = watched_of(context);
+  if (watched == nullptr) return nullptr;
+  return std::bit_cast<void*>(follow_call(*watched, std::bit_cast<Context>(context).slot, event));
+}
+
+[[gnu::noinline]] void stop_channel(Handle handle, uint64_t stamp) {
+  if (Watched* const watched = watched_in(handle.slot)) watched->kernels().stop_channel(handle.request, stamp, now_ns());
 }
 
 template <class AnyEvent>
@@ -114,6 +151,8 @@ Code record_state(void* opaque, int state, const State* step) {
       link->request.store(handle.request, std::memory_order_relaxed);
       link->begun.fetch_add(1, std::memory_order_release);
     }
+  } else if (state == kKernelChannelStops) {
+    stop_channel(handle, step->bytes);
   }
   return {};
 }
@@ -128,19 +167,24 @@ Code stop_event(void* opaque) {
   return {};
 }
 
-Code init_5(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log) {
+Code init_any(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log, int release) {
   const int version = nccl::unguarded_version(log);
   nccl::guard_pat_by_environment(version);
   if (ranks == 1) nccl::warn_of_one_rank_fault(version);
   own_pid = getpid();
-  const Identity identity{hash, name == nullptr ? "" : name, hosts, ranks, rank};
+  const Identity identity{hash, name == nullptr ? "" : name, hosts, ranks, rank, release};
   const std::optional<uint32_t> slot = ranks <= kMostRanks ? watch(identity, mask) : std::nullopt;
   *context = slot ? std::bit_cast<void*>(Context{*slot, short_hash(hash)}) : nullptr;
   return {};
 }
 
+Code init_5(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log) {
+  return init_any(context, hash, mask, name, hosts, ranks, rank, log, nccl::version_at(log));
+}
+
+// It tells of no capture, so kernels are not timed whatever the release.
 Code init_4(void** context, int* mask, const char* name, uint64_t hash, int hosts, int ranks, int rank, void* log) {
-  return init_5(context, hash, mask, name, hosts, ranks, rank, log);
+  return init_any(context, hash, mask, name, hosts, ranks, rank, log, 0);
 }
 
 Code init_8(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log,

@@ -10,6 +10,7 @@ namespace theseus::profiler {
 namespace {
 
 constexpr uint64_t kSampleLastsNs = 5'000'000'000;
+constexpr uint64_t kPeriodAfterPauseNs = 20'000'000;
 // A NIC is in use once it has sent this much between two choices, and this part of what the busiest has sent.
 constexpr uint64_t kLeastUseBytes = 32 << 10;
 constexpr uint64_t kLeastUsePart = 100;
@@ -96,8 +97,14 @@ void StepMeter::count(uint64_t now, StepSample sample) {
     const uint64_t sent = nic->counted.sent();
     all_carried += carried.emplace_back(sent - std::min(sent, std::exchange(nic->sent, sent)));
   }
-  const uint64_t before = std::exchange(counted_at_, now);
-  if (before == 0 || now <= before) return;
+  uint64_t before = std::exchange(counted_at_, now);
+  if (before == 0) {
+    // A short burst after a long computation ends a pause, and is all that there is to see.
+    before = now - std::min(now, kPeriodAfterPauseNs);
+    all_carried = 0;
+    if (!shows_speed(sample, now - before)) return;
+  }
+  if (now <= before) return;
   moved_ += static_cast<uint64_t>(all_carried);
   const bool is_fresh = shows_speed(sample, now - before);
   if (is_fresh) {

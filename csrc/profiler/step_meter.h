@@ -33,10 +33,11 @@ class StepMeter {
 
   // Chooses among the NICs that have carried traffic so far. `gpu`: the PCI address of this process's; may be empty.
   void choose_nics(const std::string& gpu);
+  bool has_candidates() const { return !nics_.empty(); }
   bool has_nics() const { return !chosen_.empty(); }
   // Counts the period since the last call, which is taken to be like the last sample if its own is too small.
   void count(uint64_t now, StepSample sample);
-  // Skips that period.
+  // Skips what the NICs carry in that period.
   void pause() { counted_at_ = 0; }
   // Bytes that the chosen NICs have sent so far.
   uint64_t moved() const { return moved_; }

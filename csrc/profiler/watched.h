@@ -16,6 +16,7 @@
 
 #include "base/clock.h"
 #include "observe/call_page.h"
+#include "profiler/kernel_times.h"
 
 namespace theseus::profiler {
 
@@ -26,6 +27,7 @@ struct Identity {
   int hosts = 1;
   int ranks = 1;
   int rank = 0;
+  int version = 0;  // NCCL's
 };
 
 // The time in which a link has steps on the network, and their bytes. Under PXN, several proxy threads of a process
@@ -85,12 +87,15 @@ class Watched {
   // Marks the communicator's id on the call page (theseus_py/agent/ipc/calls.py).
   static constexpr std::string_view kIdPrefix = "nccl:";
 
-  explicit Watched(Identity identity);
+  Watched(Identity identity, GpuClock& clock);
   const Identity& identity() const { return identity_; }
 
   // The names are NCCL's. Returns the request, which counts the communicator's collectives from 1.
   uint32_t enter_collective(const char* function, const char* type, uint64_t count);
   void enter_transfer(const char* function, const char* type, uint64_t count, int peer);
+  // Returns the call's ticket with kernels().
+  uint32_t launch(const char* function, const char* type, uint64_t count, int channels);
+  KernelTimes& kernels() { return kernels_; }
 
   static uint32_t index_of(int peer, bool sends) { return 2 * static_cast<uint32_t>(peer) + (sends ? 1 : 0); }
   // Makes the link at its first use. Null for a peer that is none of the ranks.
@@ -115,6 +120,7 @@ class Watched {
 
   const Identity identity_;
   std::vector<std::atomic<Link*>> by_index_;
+  KernelTimes kernels_;
   std::mutex mutex_;  // guards the entering of calls, which two threads do, and `links_`
   std::unique_ptr<CallRecorder> calls_ = std::make_unique<CallRecorder>();
   uint32_t requests_ = 0;

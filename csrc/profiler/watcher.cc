@@ -12,7 +12,7 @@
 #include "bootstrap/process_server.h"
 #include "drivers/cuda/real/program_gpus.h"
 #include "hot_swap/job_log.h"
-#include "profiler/abi.h"
+#include "profiler/event_mask.h"
 #include "profiler/meeting.h"
 #include "profiler/own_rails.h"
 #include "profiler/site_profiler.h"
@@ -29,10 +29,9 @@ constexpr uint64_t kLingerNs = kSecond;
 constexpr uint64_t kScanNs = kSecond;
 constexpr uint64_t kRetiredNs = 10 * kSecond;
 constexpr uint64_t kSocketsCarryNs = 10 * kSecond;
-// Only the calls that are made in one of several periods raise step events, and a period times only so many steps.
+// A period times only so many steps.
 constexpr int kStepsInPeriod = 512;
 constexpr uint64_t kPeriodNs = kSecond / 10;
-constexpr uint64_t kSampledEvery = 4;
 
 // Of the calling thread's GPU; empty if it has none.
 std::string pci_address_of_gpu() {
@@ -65,20 +64,23 @@ class Watcher {
     }
     const uint32_t slot = last_slot_ % kSlots;
     Entry& entry = entries_[slot];
-    entry.watched = std::make_unique<Watched>(identity);
+    entry.watched = std::make_unique<Watched>(identity, clocks_[gpu]);
     entry.mask = mask;
     entry.since_ns = now_ns();
     if (!knows_communicators()) entry.meeting = Meeting::start(identity);
     if (gpu_.empty()) gpu_ = std::move(gpu);
-    std::atomic_ref(*mask).store(mask_);
+    begin_period(entry.since_ns);
+    EventMask::instance().add(mask, identity.version);
     watched_by_slot[slot] = entry.watched.get();
     return slot;
   }
 
   void remove(uint32_t slot) {
+    collect_calls(now_ns());
     auto node = entries_.extract(slot);
     if (node.empty()) return;
     watched_by_slot[slot] = nullptr;
+    EventMask::instance().remove(node.mapped().mask);
     if (node.mapped().meeting != nullptr) node.mapped().meeting->stop();
     node.mapped().watched->leave_call_page();
     retired_.emplace_back(now_ns(), std::move(node.mapped().watched));
@@ -95,6 +97,7 @@ class Watcher {
   };
 
   Watcher() {
+    step_quota = kStepsInPeriod;
     (*ProcessServer::get())->loop().add_timer(kWatchSeconds, [this] { tick(); });
   }
 
@@ -103,10 +106,17 @@ class Watcher {
     while (!retired_.empty() && now > retired_.front().first + kRetiredNs) retired_.pop_front();
     bool working = false;
     for (auto& [slot, entry] : entries_) working = entry.watched->show_wait(now, moved_) || working;
+    collect_calls(now);
     if (working) worked_at_ = now;
     if (now > std::max(worked_at_, sockets_.backlogged_at()) + kLingerNs) return steps_.pause();
     if (counts_flows_) count_flows(now);
     if (now >= period_ends_) begin_period(now);
+  }
+
+  void collect_calls(uint64_t now) {
+    std::vector<TimedCall> ended;
+    for (auto& [slot, entry] : entries_) entry.watched->kernels().collect(now, ended);
+    add_call_times(ended);
   }
 
   void count_flows(uint64_t now) {
@@ -125,8 +135,9 @@ class Watcher {
   }
 
   // The traffic on an RDMA port may be another job's.
-  bool samples_steps(uint64_t now) const {
-    return steps_.has_nics() && (sockets_.backlogged_at() == 0 || now > sockets_.backlogged_at() + kSocketsCarryNs);
+  bool samples_steps(uint64_t now) const { return steps_.has_nics() && !sockets_carry(now); }
+  bool sockets_carry(uint64_t now) const {
+    return sockets_.backlogged_at() != 0 && now <= sockets_.backlogged_at() + kSocketsCarryNs;
   }
 
   static void find_hosts(Entry& entry) {
@@ -159,13 +170,10 @@ class Watcher {
     if (!counts_flows_) {
       for (const FlowSnapshot& flow : snapshot_flows()) moved_ += flow.acknowledged;
     }
-    step_quota = kStepsInPeriod;
-    set_mask(samples_steps(now) && ++periods_ % kSampledEvery == 0 ? kProxyOperation | kProxyStep : kProxyOperation);
-  }
-
-  void set_mask(int mask) {
-    if (std::exchange(mask_, mask) == mask) return;
-    for (auto& [slot, entry] : entries_) std::atomic_ref(*entry.mask).store(mask, std::memory_order_relaxed);
+    // Also before a NIC is chosen, since a graph keeps the mask of its capture.
+    const bool wants_steps = counts_flows_ && source_ != "sockets" && steps_.has_candidates() && !sockets_carry(now);
+    const int left = step_quota.exchange(kStepsInPeriod);
+    EventMask::instance().begin_period(wants_steps, kStepsInPeriod - left);
   }
 
   const std::string source_ = settings::profiler_flows();
@@ -175,14 +183,13 @@ class Watcher {
   bool was_full_ = false;
   std::deque<std::pair<uint64_t, std::unique_ptr<Watched>>> retired_;  // with the time of their end
   std::string gpu_;
+  std::map<std::string, GpuClock> clocks_;  // by the GPU
   SocketMeter sockets_;
   StepMeter steps_{"/sys", source_ == "steps"};
-  int mask_ = kProxyOperation;
   uint64_t moved_ = 0;
   uint64_t worked_at_ = 0;
   uint64_t scanned_at_ = 0;
   uint64_t period_ends_ = 0;
-  uint64_t periods_ = 0;
 };
 
 }  // namespace

@@ -1,7 +1,10 @@
 #include "engines/host/host_engine.h"
 
+#include <array>
+#include <cstdlib>
 #include <cstring>
 #include <optional>
+#include <utility>
 
 #include "base/env.h"
 #include "engines/device_driver.h"
@@ -11,6 +14,7 @@
 #include "engines/host/transfers/all_to_all_run.h"
 #include "engines/host/transfers/full_group.h"
 #include "kernels/reduce.h"
+#include "observe/call_times.h"
 
 namespace theseus {
 namespace {
@@ -21,6 +25,19 @@ inline void finish_request(const CommParts& parts, const Request& request) {
   if (!request.op.divide || request.output_bytes == 0) return;
   const Binding& binding = request.binding;
   divide_in_place(binding.type, binding.output, request.output_bytes / size_of(binding.type), parts.team.ranks);
+}
+
+// The id is a secret, so the agents get the beginning of its printed form. That is a hash, and worth keeping.
+uint64_t label_of(const CommId& id) {
+  thread_local std::array<std::pair<uint64_t, uint64_t>, 16> known{};
+  auto& [key, label] = known[id.low % known.size()];
+  if (std::exchange(key, id.low) != id.low) label = std::strtoull(id.to_string().substr(0, 16).c_str(), nullptr, 16);
+  return label;
+}
+
+[[gnu::noinline]] void time_request(const Team& team, const Request& request, uint64_t begun_ns) {
+  if (team.ranks == 1) return;
+  add_call_time({label_of(team.id), begun_ns, now_ns(), request.bytes(), request.signature().request, team.rank, team.ranks, request.signature().collective});
 }
 
 // What only communicators inside one host have.
@@ -51,7 +68,7 @@ class CollectiveRun {
     Binding& binding = request.binding;
     if (request.op.scaled) binding.scalar = request.op.scalar;
     parts.waiter.set_collective(&binding.tag);
-    if (request.timed || parts.telemetry.tracing()) [[unlikely]]
+    if (request.timed || parts.telemetry.tracing() || times_calls()) [[unlikely]]
       begun_ns_ = now_ns();
     if (request.try_shared && one_host != nullptr && one_host->shared.due(binding.tag)) {
       shared_ = &one_host->shared;
@@ -87,8 +104,10 @@ class CollectiveRun {
     if (trial_begun_ns_ != 0) one_host_->copies.record(now_ns() - trial_begun_ns_);
     if (request_.padded_count != 0) [[unlikely]]
       request_.plan->staging->leave(binding, request_.padded_count, *held_.staging);
-    if (begun_ns_ != 0) [[unlikely]]
-      parts_.telemetry.trace(request_.record(), begun_ns_, now_ns());
+    if (begun_ns_ != 0) [[unlikely]] {
+      if (request_.timed || parts_.telemetry.tracing()) parts_.telemetry.trace(request_.record(), begun_ns_, now_ns());
+      time_request(parts_.team, request_, begun_ns_);
+    }
     finish_request(parts_, request_);
   }
 
@@ -283,11 +302,13 @@ class HostEngine final : public PlanEngine {
     const HostShape& shape = part_at<HostShape>(request.parts, Layer::Range);
     const bool plain = !request.op.scaled && !request.timed && !request.try_shared && request.padded_count == 0;
     if (shape.flat.empty() || !plain || parts_.telemetry.tracing()) return run_plan(request);
+    const uint64_t begun_ns = times_calls() ? now_ns() : 0;
     FlatExecution running(shape.flat, shape.shape, request.binding);
     const Advance state = running.advance();
     if (state != Advance::Done || parts_.team.uses_network()) {
       if (const Status status = complete_flat(running, request); !status.ok()) return fail(request, status);
     }
+    if (begun_ns != 0) [[unlikely]] time_request(parts_.team, request, begun_ns);
     finish_request(parts_, request);
     return {};
   }

@@ -134,6 +134,16 @@ TEST_F(TwoPorts, ASampleStandsForAllThatTheNearestPortCarries) {
   EXPECT_EQ(flow.backlogged_ns, 15 * kMs);
 }
 
+TEST_F(TwoPorts, ABurstThatEndsAPauseCounts) {
+  StepMeter meter(sysfs_, false);
+  carry(1'000'000, 0);
+  meter.choose_nics("0000:0a:00.0");
+  meter.pause();
+  meter.count(5000 * kMs, {{host_, {100'000, kMs}}});
+  EXPECT_EQ(only_flow().backlogged_bytes, 100'000);
+  EXPECT_EQ(only_flow().backlogged_ns, kMs);
+}
+
 TEST_F(TwoPorts, SmallStepsDoNotStandForWhatThePortCarries) {
   StepMeter meter(sysfs_, false);
   carry(1'000'000, 0);

@@ -1,0 +1,69 @@
+#include "profiler/event_mask.h"
+
+#include <utility>
+
+#include "profiler/abi.h"
+
+namespace theseus::profiler {
+namespace {
+
+// Earlier releases follow kernels in the proxy thread. That thread then spins for communicators inside a host too, can
+// overflow in a large all-to-all, and waits for ever for a stamp if only some calls of a graph take one.
+constexpr int kFirstWithProfilerThread = 23100;
+// At an assumed 2.5 us for a launch's events, 2,000 launches a second take 0.5 % of the time.
+constexpr uint64_t kMostLaunches = 20'000;
+constexpr uint64_t kLaunchesNs = 10'000'000'000;
+constexpr int kStepsInSample = 16;
+constexpr int kRestingPeriods = 3;
+
+}  // namespace
+
+EventMask& EventMask::instance() {
+  static auto& mask = *new EventMask;
+  return mask;
+}
+
+void EventMask::add(int* mask, int version) {
+  const std::lock_guard lock(mutex_);
+  if (version < kFirstWithProfilerThread) times_kernels_ = false;
+  masks_.insert(mask);
+  publish();
+}
+
+void EventMask::remove(int* mask) {
+  const std::lock_guard lock(mutex_);
+  masks_.extract(mask);
+}
+
+void EventMask::begin_period(bool wants_steps, int sampled) {
+  const std::lock_guard lock(mutex_);
+  wants_steps_ = wants_steps;
+  resting_ = resting_ > 0 ? resting_ - 1 : sampled >= kStepsInSample ? kRestingPeriods : 0;
+  publish();
+}
+
+// Kernel events put a host function before each kernel of a graph. Between hosts, the proxy needs one anyway.
+void EventMask::capture(int hosts) {
+  const std::lock_guard lock(mutex_);
+  has_graphs_ = true;
+  if (hosts == 1) times_kernels_ = false;
+  publish();
+}
+
+void EventMask::count_launch(uint64_t now) {
+  if (launches_++ % kMostLaunches != 0) return;
+  const std::lock_guard lock(mutex_);
+  const uint64_t before = std::exchange(counted_at_, now);
+  if (before != 0 && now < before + kLaunchesNs) times_kernels_ = false;
+  publish();
+}
+
+void EventMask::publish() {
+  const bool has_steps = wants_steps_ && (has_graphs_ || resting_ == 0);
+  const int events = kProxyOperation | (has_steps ? kProxyStep : 0) | (times_kernels_ ? kKernelChannel : 0);
+  for (int* const mask : masks_) {
+    if (const std::atomic_ref shared(*mask); shared != events) shared = events;
+  }
+}
+
+}  // namespace theseus::profiler

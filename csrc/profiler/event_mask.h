@@ -1,0 +1,43 @@
+// Decides which events NCCL raises. NCCL has one mask for the process, and reads it when a call is made or captured,
+// which may be long before the call runs.
+#pragma once
+
+#include <atomic>
+#include <cstdint>
+#include <mutex>
+#include <set>
+
+namespace theseus::profiler {
+
+// Thread-safe.
+class EventMask {
+ public:
+  static EventMask& instance();
+
+  // `mask` is written until it is removed as often as it was added. `version`: NCCL's.
+  void add(int* mask, int version);
+  void remove(int* mask);
+
+  // Steps cost too much to follow them all, so their events rest for some periods after one with a sample. They then
+  // stay on until the next sample, however long the calls take to run. `sampled`: the steps of the last period.
+  void begin_period(bool wants_steps, int sampled);
+  // The program captures a call of a communicator with so many hosts.
+  void capture(int hosts);
+  void count_launch(uint64_t now);
+  // Once off, kernel events stay off: NCCL's counts on the CPU and on the GPU no longer agree.
+  bool times_kernels() const { return times_kernels_.load(std::memory_order_relaxed); }
+
+ private:
+  void publish();
+
+  std::mutex mutex_;
+  std::multiset<int*> masks_;
+  std::atomic<bool> times_kernels_{true};
+  bool wants_steps_ = false;
+  bool has_graphs_ = false;
+  int resting_ = 0;  // periods
+  std::atomic<uint64_t> launches_{0};
+  uint64_t counted_at_ = 0;
+};
+
+}  // namespace theseus::profiler

@@ -1,0 +1,95 @@
+#include "profiler/kernel_times.h"
+
+#include <gtest/gtest.h>
+
+#include "profiler/abi.h"
+#include "profiler/event_mask.h"
+
+namespace theseus::profiler {
+namespace {
+
+class KernelStamps : public testing::Test {
+ protected:
+  static constexpr uint64_t kGpuAhead = 1'000'000'000'000;
+
+  uint32_t launch(Collective collective, uint64_t bytes, int channels) {
+    times_.begin_group();
+    times_.begin_launch();
+    return times_.launch(collective, bytes, channels, 1);
+  }
+  void stamp(uint32_t ticket, int channel, uint64_t begin, uint64_t end) {
+    times_.stop_channel(times_.start_channel(ticket, channel, kGpuAhead + begin), kGpuAhead + end, end);
+  }
+  std::string ended() {
+    std::vector<TimedCall> calls;
+    times_.collect(1000, calls);
+    std::ostringstream text;
+    for (const TimedCall& call : calls) {
+      if (!call.is_missing) text << call.bytes << ":" << call.begin_ns << "-" << call.end_ns << " ";
+      if (call.is_missing) text << (call.communicator == 0 ? "missing " : "delayed ");
+    }
+    return text.str();
+  }
+
+  GpuClock clock_;
+  KernelTimes times_{{.communicator = 7, .ranks = 2}, clock_};
+};
+
+TEST_F(KernelStamps, ACallLastsUntilItsLastChannelEnds) {
+  const uint32_t call = launch(Collective::AllReduce, 8, 2);
+  stamp(call, 0, 11, 20);
+  EXPECT_EQ(ended(), "");
+  stamp(call, 1, 10, 50);
+  EXPECT_EQ(ended(), "8:10-50 ");
+}
+
+TEST_F(KernelStamps, AnUntimedBroadcastShiftsOnlyItsOwnChannels) {
+  times_.enter_broadcast(false);
+  stamp(launch(Collective::AllReduce, 8, 2), 1, 11, 30);
+  const uint32_t second = launch(Collective::AllReduce, 16, 2);
+  stamp(second, 0, 10, 20);
+  stamp(second, 1, 41, 60);
+  EXPECT_EQ(ended(), "8:10-30 missing delayed ");
+  stamp(launch(Collective::AllReduce, 32, 2), 0, 40, 50);
+  EXPECT_EQ(ended(), "16:40-60 delayed ");
+}
+
+TEST_F(KernelStamps, TransfersThatShareAChannelMayHideAWait) {
+  const uint32_t send = launch(Collective::SendRecv, 8, 1);
+  const uint32_t receive = times_.launch(Collective::SendRecv, 8, 1, 1);
+  stamp(send, 0, 10, 20);
+  stamp(receive, 0, 10, 20);
+  EXPECT_EQ(ended(), "8:10-20 missing ");
+}
+
+TEST(EventMask, StepsRestOnlyAfterASampleAndNeverWithGraphs) {
+  EventMask events;
+  int mask = 0;
+  events.add(&mask, 23207);
+  for (int period = 0; period < 8; ++period) {
+    events.begin_period(true, 0);
+    EXPECT_TRUE(mask & kProxyStep);
+  }
+  events.begin_period(true, 100);
+  EXPECT_FALSE(mask & kProxyStep);
+  events.capture(2);
+  EXPECT_EQ(mask, kProxyOperation | kProxyStep | kKernelChannel);
+}
+
+TEST(EventMask, KernelsAreNotTimedWhereThatCouldHarm) {
+  const auto times = [](int version, int hosts, uint64_t ns_between_launches) {
+    EventMask events;
+    int mask = 0;
+    events.add(&mask, version);
+    events.capture(hosts);
+    for (uint64_t launch = 1; launch < 50'000; ++launch) events.count_launch(launch * ns_between_launches);
+    return (mask & kKernelChannel) != 0;
+  };
+  EXPECT_TRUE(times(23102, 2, 1'000'000));
+  EXPECT_FALSE(times(23007, 2, 1'000'000));
+  EXPECT_FALSE(times(23102, 1, 1'000'000));
+  EXPECT_FALSE(times(23102, 2, 100'000));
+}
+
+}  // namespace
+}  // namespace theseus::profiler
