@@ -35,6 +35,18 @@ def sums(rank: Rank, count: int, steps: int | None = None) -> None:
     rank.check(rank.nccl.ncclCommDestroy(comm))
 
 
+def training(rank: Rank, broadcasts: int) -> None:
+    """Begins with Broadcasts, as DDP does. The CPU then queues four steps at a time, of 50 ms on the GPU."""
+    comm, data = rank.join(), rank.on_gpu(np.zeros(1024, np.float32))
+    for _ in range(broadcasts):
+        rank.check(rank.nccl.ncclBroadcast(pointer(data), pointer(data), size(1), FLOAT32, 0, comm, rank.stream))
+    while True:
+        for _ in range(4):
+            rank.driver("fake_compute", rank.stream, ctypes.c_uint64(50_000_000))
+            rank.check(all_reduce(rank, comm, data))
+        rank.synchronize()
+
+
 def collective(rank: Rank, comm: c_void_p, name: str, data: Array, result: Array) -> CheckedCall:
     """Returns the call, and a function from the values of rank 0 to its result. Each rank adds its number to those."""
     ranks, block = rank.ranks, len(data) // rank.ranks

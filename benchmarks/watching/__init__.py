@@ -1,0 +1,1 @@
+"""Benchmarks of what the agents conclude from watching a job."""

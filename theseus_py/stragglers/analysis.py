@@ -1,0 +1,263 @@
+"""Judges the rows of all hosts: who the job waits for, whether that persists, and what it costs.
+
+A rank that comes late because it has waited in another group has no more work than its peers, and neither has one
+behind a slow NIC. So comparing work leads past them to the source.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import numpy as np
+
+from theseus_py.diagnosis.evidence import Late
+from theseus_py.finding import Finding
+from theseus_py.record import Bandwidth
+from theseus_py.stragglers import wording
+from theseus_py.stragglers.matching import Calls, Matcher, runs
+from theseus_py.stragglers.tables import Communicators, Members
+from theseus_py.stragglers.timeline import COLLECTIVES, ROW, Array
+
+__all__ = ["Analysis", "Waits"]
+
+_LONG_SPAN = 0.25  # of the work in a communicator's longest
+_LEAST_SLOWNESS, _LEAST_COST = 0.05, 0.02
+_ABOVE_NOISE, _MOST_NOISE = 1.5, 0.2
+_WINDOWS, _SETBACK = 12, 3  # a score rises by one to the first in slow windows, and falls by the second in others
+_GROSS_WINDOWS, _GROSS_SLOWNESS, _GROSS_COST = 3, 0.4, 0.15  # which are noted before they are a fault
+_NOTABLE_COST = 0.1
+_SAME_RANK = 0.8  # of a communicator's blame
+_LONG_STAGE = 1.15
+_NEWEST = 0.25  # the weight of a window in a running mean
+_IDLE_WINDOWS = 20
+_MOST_RANKS, _MOST_MEMBERS = 1 << 17, 1 << 21
+_MOST_NAMED, _MOST_BANDWIDTHS = 16, 64
+_TINY = 1e-9
+
+
+class Waits(NamedTuple):
+    """What a round has added, in seconds."""
+
+    late: float | None  # that all ranks together have waited for late ones; None: no call is timed
+    waited_for: Mapping[tuple[int, str], float]  # by rank and host
+
+
+def _scored(score: Array, is_named: Array, holds: Array) -> tuple[Array, Array]:
+    score = np.clip(score + np.where(holds, 1, -_SETBACK), 0, _WINDOWS)
+    return score, (score == _WINDOWS) | (is_named & (score > 0))
+
+
+class Analysis:
+    """`round` updates `findings`, and `late`, which has the ranks among them that are late in every step."""
+
+    def __init__(self) -> None:
+        self.findings: list[Finding] = []
+        self.late: list[Late] = []
+        self._hosts: dict[str, int] = {}
+        self._names: Mapping[str, str] = {}
+        self._payloads: list[bytes] = []
+        self._senders: list[int] = []
+        self._matcher = Matcher()
+        self._communicators, self._members = Communicators(), Members()
+        self._worlds, self._staged = Communicators(), Members()  # the ranks of pipelines
+        self._stage, self._stage_score, self._names_stage = 0, np.zeros(1, int), np.zeros(1, bool)
+        self._stage_findings: list[Finding] = []
+        self._steps = self._seconds = 0.0  # of this window
+        self._late = 0.0
+        self._waited_for: dict[tuple[int, str], float] = {}
+
+    def take(self, host: str, rows: bytes) -> None:
+        """Takes in the rows of a host's pulse."""
+        if rows and len(rows) % ROW.itemsize == 0 and len(self._payloads) < 16 * (len(self._hosts) + 1):
+            self._payloads.append(rows)
+            self._senders.append(self._hosts.setdefault(host, len(self._hosts)))
+
+    def round(self, seconds: float, steps: float | None, names: Mapping[str, str]) -> Waits:
+        """Judges the rows since the last round, in which the job has made `steps`. `names` has those of the hosts."""
+        self._names, self._late, self._waited_for = names, 0.0, {}
+        if len(self._members) + len(self._staged) > _MOST_MEMBERS:  # the job keeps making communicators
+            self._communicators, self._members = Communicators(), Members()
+            self._worlds, self._staged = Communicators(), Members()
+        rows, is_valid = self._rows()
+        self._add_stages(rows.compress(is_valid & (rows["call"] == 0)))
+        if calls := self._matcher.match(rows.compress(is_valid & (rows["call"] != 0))):
+            self._add(calls)
+        self._seconds += seconds
+        self._steps += bool(len(rows)) if steps is None else steps
+        if self._steps > 0.9:
+            self._judge()
+            self.findings = [*self._late_ranks(), *self._uneven_work(), *self._long_stage()]
+            self._steps = self._seconds = 0.0
+        is_timed = any((each.idle < _IDLE_WINDOWS).any() for each in (self._communicators, self._worlds))
+        return Waits(self._late if is_timed else None, self._waited_for)
+
+    def bandwidths(self) -> tuple[Bandwidth, ...]:
+        """Returns the transfers so far that took longest, by communicator and collective."""
+        groups, found = self._communicators, []
+        for index in (-groups.traffic[:, :, 2]).argsort(axis=None)[:_MOST_BANDWIDTHS].tolist():
+            place, collective = divmod(index, groups.traffic.shape[1])
+            calls, size, seconds = groups.traffic[place, collective].tolist()
+            if seconds > 0 and collective in COLLECTIVES:
+                kind = groups.name(place), int(groups.ranks[place]), COLLECTIVES[collective]
+                found.append(Bandwidth(*kind, round(calls), round(size), round(seconds, 6)))
+        return tuple(found)
+
+    def _rows(self) -> tuple[Array, Array]:
+        rows = np.frombuffer(bytearray().join(self._payloads), ROW)
+        rows["host"] = np.repeat(self._senders, [len(each) // ROW.itemsize for each in self._payloads])
+        self._payloads, self._senders = [], []
+        is_valid = (rows["rank"] < rows["ranks"]) & (rows["ranks"] <= _MOST_RANKS) & (rows["chance"] > _TINY)
+        for name in ("span", "work", "duration", "bytes"):
+            is_valid &= rows[name].view("<u4") < 0x7F800000  # neither negative, infinite nor NaN
+        return rows, is_valid & (rows["collective"] <= max(COLLECTIVES))
+
+    def _who(self, members: Members, index: int) -> tuple[int, str]:
+        host = list(self._hosts)[members.host[index]]
+        return int(members.process[index]), self._names.get(host, host)
+
+    def _blame(self, members: Members, index: int, seconds: float) -> None:
+        """One delay shows in each of a rank's communicators, so they do not add up."""
+        who = self._who(members, index)
+        self._waited_for[who] = max(self._waited_for.get(who, 0.0), float(seconds))
+
+    def _add(self, calls: Calls) -> None:
+        groups, members, rows = self._communicators, self._members, calls.rows
+        heads = rows.take(calls.starts)
+        group = groups.find(heads, members)
+        at = groups.first[group].repeat(calls.sizes) + rows["rank"]
+        weight, work = calls.weight.repeat(calls.sizes), rows["work"].astype(float)
+        groups.idle[group] = 0
+        members.process[at], members.host[at] = rows["process"], rows["host"]
+        members.sure[at[calls.is_unsure]] = 0
+        for sums, values in ((members.span, rows["span"]), (members.work, work), (members.excess, calls.excess)):
+            np.add.at(sums, at, weight * values)
+        amounts = np.stack([calls.weight, calls.weight * heads["bytes"], calls.weight * calls.transfer], axis=1)
+        np.add.at(groups.traffic, (group, heads["collective"]), amounts)
+        self._late += float((calls.weight * calls.late).sum())
+
+        # Where calls overlap computation, a small lead adds up from call to call and looks like much less work. So a
+        # rank counts as only as slow as in its best span, among those long enough to tell.
+        usual = np.maximum.reduceat(calls.usual, calls.starts)
+        np.maximum.at(groups.longest, group, usual)
+        is_long = (usual >= _LONG_SPAN * np.maximum(groups.longest, groups.longest_before)[group]).repeat(calls.sizes)
+        np.maximum.at(members.pace, at, is_long * np.clip(1 - calls.excess / (work + _TINY), _TINY, 2))
+
+        most = np.maximum.reduceat(calls.excess, calls.starts).repeat(calls.sizes)
+        last = np.flatnonzero((calls.excess == most) & (most > _LEAST_SLOWNESS * rows["span"]))
+        np.add.at(members.blamed, at[last], (weight * most * is_long)[last])
+        blamed, inverse = np.unique(at[last], return_inverse=True)
+        seconds = np.bincount(inverse, weight[last] * most[last])
+        for index in (-seconds).argsort()[:_MOST_NAMED]:
+            if seconds[index] >= _LEAST_COST:
+                self._blame(members, blamed[index], seconds[index])
+
+    def _judge(self) -> None:
+        """Ends a window."""
+        groups, members = self._communicators, self._members
+        at = np.flatnonzero(members.pace > 0)
+        group, span = members.communicator[at], members.span[at] + _TINY
+        slowness, busy, excess = 1 - members.pace[at], members.work[at] / span, members.excess[at] / span
+        # The best span understates a noisy rank's slowness a little, and the sum overstates it much under overlap.
+        cost = np.where(excess < 2 * slowness * busy, excess, slowness * busy)
+        is_slow = (slowness >= np.maximum(_LEAST_SLOWNESS, _ABOVE_NOISE * groups.noise[group])) & (cost >= _LEAST_COST)
+        blame = members.blamed[at] / span
+        members.blame[at] += _NEWEST / 2 * (blame - members.blame[at])
+        changes = np.minimum(abs(slowness - members.slowness[at]), _MOST_NOISE)
+        members.slowness[at] = slowness
+        members.sure += 1
+
+        few = np.flatnonzero(is_slow | (members.score[at] > 0))
+        self._follow(at[few], is_slow[few], cost[few], busy[few], busy[few] - excess[few])
+
+        seen = np.flatnonzero(np.bincount(group))
+        groups.noise[seen] += _NEWEST * (np.bincount(group, changes)[seen] / groups.ranks[seen] - groups.noise[seen])
+        is_uneven = np.bincount(group, blame * ~members.is_named[at])[seen] >= _NOTABLE_COST
+        groups.score[seen], groups.is_named[seen] = _scored(groups.score[seen], groups.is_named[seen], is_uneven)
+        groups.longest_before = np.where(groups.idle == 0, groups.longest, groups.longest_before)
+        groups.idle += 1
+        for sums in (groups.longest, members.span, members.work, members.excess, members.blamed, members.pace):
+            sums.fill(0)
+
+    def _follow(self, at: Array, is_slow: Array, cost: Array, busy: Array, usual: Array) -> None:
+        """Updates the members that are slow, or have been."""
+        members = self._members
+        score = members.score[at]
+        for means, values in ((members.cost, cost), (members.busy, busy), (members.usual, usual)):
+            means[at] += is_slow / (score + 1) * (values - means[at])
+        members.seconds[at] = members.seconds[at] * (score > 0) + self._seconds
+        is_gross = is_slow & (members.slowness[at] >= _GROSS_SLOWNESS) & (cost >= _GROSS_COST)
+        is_noted = is_slow & (members.streak[at] >= _GROSS_WINDOWS)
+        members.streak[at] = (members.streak[at] + 1) * (is_gross | is_noted)
+        members.score[at], members.is_named[at] = _scored(score, members.is_named[at], is_slow)
+
+    def _late_ranks(self) -> list[Finding]:
+        groups, members = self._communicators, self._members
+        at = np.flatnonzero(members.is_named | (members.streak >= _GROSS_WINDOWS))
+        at = at[groups.idle[members.communicator[at]] < _IDLE_WINDOWS]
+        is_fault = members.is_named[at] & (members.sure[at] > _WINDOWS // 2)
+        found: dict[tuple[int, str], Finding] = {}
+        self.late = []
+        for place in np.lexsort((-members.cost[at], ~is_fault))[: 4 * _MOST_NAMED]:
+            index = at[place]
+            if (who := self._who(members, index)) in found or len(found) == _MOST_NAMED:
+                continue
+            group = members.communicator[index]
+            waits = (round(float(1 - each[index]), 2) for each in (members.busy, members.usual))
+            late = Late(*who, groups.name(group), int(index - groups.first[group]), float(members.seconds[index]), *waits)
+            self.late.append(late)
+            found[who] = wording.late_rank(late, float(members.cost[index]), is_fault=bool(is_fault[place]))
+        return list(found.values())
+
+    def _uneven_work(self) -> list[Finding]:
+        """Returns a note on the communicator that waits most, unless a named rank explains the waits."""
+        groups, members = self._communicators, self._members
+        is_named = groups.is_named & (groups.idle < _IDLE_WINDOWS)
+        if not is_named.any() or members.score.max() > _WINDOWS // 2 or self.late:
+            return []
+        costs = np.add.reduceat(members.blame, groups.first) * is_named
+        worst = costs.argmax()
+        first = groups.first[worst]
+        most = first + members.blame[first : first + groups.ranks[worst]].argmax()
+        if members.blame[most] >= _SAME_RANK * costs[worst]:
+            return [wording.often_late(*self._who(members, most))]
+        return [wording.changing_rank(float(costs[worst]))]
+
+    def _add_stages(self, rows: Array) -> None:
+        rows, staged = rows.compress(rows["is_partial"] == 0), self._staged
+        if not len(rows):
+            return
+        world = self._worlds.find(rows, staged)
+        at = self._worlds.first[world] + rows["rank"]
+        self._worlds.idle[world] = 0
+        staged.process[at], staged.host[at], staged.stage[at] = rows["process"], rows["host"], rows["stage"]
+        np.add.at(staged.span, at, rows["span"].astype(float))
+        np.add.at(staged.work, at, rows["work"].astype(float))
+
+    def _long_stage(self) -> list[Finding]:
+        """Compares the stages by their median ranks, so that one slow rank makes no stage long."""
+        staged = self._staged
+        at = np.flatnonzero(staged.span > _NEWEST * self._seconds)
+        keys = np.sort(2 * staged.stage[at] + np.minimum(staged.work[at] / staged.span[at], 1))
+        staged.span *= 1 - _NEWEST
+        staged.work *= 1 - _NEWEST
+        self._worlds.idle += 1
+        labels = keys.astype(int) // 2
+        holds = False
+        if len(at) and labels[0] != labels[-1]:
+            starts, sizes = runs(labels)
+            busy = keys[starts + (sizes - 1) // 2] % 2
+            longest = busy.argmax()
+            ratio = busy[longest] / (np.average(np.delete(busy, longest), weights=np.delete(sizes, longest)) + _TINY)
+            cost = float(busy[longest] - np.average(busy, weights=sizes))
+            if ratio >= _LONG_STAGE and cost >= _LEAST_SLOWNESS:
+                label = labels[starts[longest]]
+                own = at[staged.stage[at] == label]
+                self._late += cost * self._seconds * len(at)
+                for index in own[:_MOST_NAMED]:
+                    self._blame(staged, index, cost * self._seconds / len(own))
+                if holds := label == self._stage or not self._stage_score[0]:
+                    self._stage = label
+                    self._stage_findings = [wording.long_stage(np.unique(staged.process[own]).tolist(), ratio, cost)]
+        self._stage_score, self._names_stage = _scored(self._stage_score, self._names_stage, np.array([holds]))
+        return self._stage_findings if self._names_stage[0] else []

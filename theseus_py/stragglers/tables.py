@@ -1,0 +1,73 @@
+"""The sums of each communicator and of each of its ranks, as columns. A *window* is at least a step and a round."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from theseus_py.stragglers.timeline import COLLECTIVES, Array
+
+__all__ = ["Communicators", "Members"]
+
+
+class _Table:
+    def __len__(self) -> int:
+        return len(next(iter(vars(self).values())))
+
+    def _grow(self, count: int) -> None:
+        for name, column in list(vars(self).items()):
+            setattr(self, name, np.concatenate([column, np.zeros((count, *column.shape[1:]), column.dtype)]))
+
+
+def _column(kind: type = float) -> Array:
+    return np.zeros(0, kind)
+
+
+class Members(_Table):
+    """A row for each rank of each communicator."""
+
+    def __init__(self) -> None:
+        self.communicator = _column(int)
+        self.process, self.host, self.stage = _column(int), _column(int), _column(int)
+        # In this window, or for a pipeline's rank in the last ones.
+        self.span, self.work, self.excess = _column(), _column(), _column()
+        self.blamed = _column()  # the excess in the calls in which it had the most
+        self.pace = _column()  # the highest ratio of its peers' work to its own in a long span; 0: there was none
+        # Over the last windows.
+        self.slowness = _column()  # one less the last pace
+        self.score, self.streak, self.sure = _column(int), _column(int), _column(int)
+        self.is_named = _column(bool)
+        self.cost, self.busy, self.usual, self.blame = _column(), _column(), _column(), _column()  # shares of the time
+        self.seconds = _column()  # for which it has been slow
+
+
+class Communicators(_Table):
+    """A row for each communicator."""
+
+    def __init__(self) -> None:
+        self.id, self.ranks = _column(np.uint64), _column(int)
+        self.first = _column(int)  # its row of rank 0 among the members
+        self.longest, self.longest_before = _column(), _column()  # usual work in a span, of this window and the last
+        self.idle = _column(int)  # windows without a row
+        self.noise = _column()  # by how much its ranks' slowness changes from window to window
+        self.score, self.is_named = _column(int), _column(bool)
+        self.traffic: Array = np.zeros((0, max(COLLECTIVES) + 1, 3))  # by collective: calls, bytes and seconds
+
+    def find(self, rows: Array, members: Members) -> Array:
+        """Returns the place of each row's communicator. New ones are added, with their members."""
+        # With its size in the key, no rank lies beyond a communicator's members.
+        keys = rows["communicator"] & ~np.uint64(0xFFFFF) | rows["ranks"]
+        distinct, inverse = np.unique(keys, return_inverse=True)
+        new = np.setdiff1d(distinct, self.id, assume_unique=True)
+        if len(new):
+            known, ranks = len(self), (new & np.uint64(0xFFFFF)).astype(int)
+            self._grow(len(new))
+            self.id[known:], self.ranks[known:], self.first[known:] = new, ranks, len(members) + ranks.cumsum() - ranks
+            members._grow(ranks.sum())
+            members.communicator[self.first[known] :] = np.arange(known, len(self)).repeat(ranks)
+        order = self.id.argsort()
+        places: Array = order[self.id.searchsorted(distinct, sorter=order)][inverse]
+        return places
+
+    def name(self, place: int) -> str:
+        """Returns the beginning of a communicator's id."""
+        return f"{int(self.id[place]):016x}"[:8]

@@ -1,0 +1,153 @@
+"""Turns the calls of one process into the rows that its host sends to the leader.
+
+A row describes a *span*: the time from the end of one collective to the end of the communicator's next. A collective
+ends at about the same time on all ranks, so their rows cover the same time without a common clock. The *work* of a span
+is the part in which the process was in no call of any communicator.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+__all__ = ["CALL", "COLLECTIVES", "ROW", "Array", "Timeline", "stage_of"]
+
+Array = NDArray[Any]
+
+# TimedCall in csrc/observe/call_times.h.
+CALL = np.dtype([
+    ("communicator", "<u8"), ("begin", "<i8"), ("end", "<i8"), ("bytes", "<u8"), ("number", "<u4"),
+    ("rank", "<u4"), ("ranks", "<u4"), ("collective", "u1"), ("is_missing", "u1"), ("unused", "<u2"),
+])  # fmt: skip
+# Those in which every rank waits for all others, by their value in csrc/base/types.h.
+COLLECTIVES = {0: "AllReduce", 1: "AllGather", 2: "ReduceScatter", 5: "AllToAll"}
+ROW = np.dtype([
+    ("call", "<u8"),  # a hash that is equal on all ranks; 0: the row has only the span and work of a pipeline's rank
+    ("communicator", "<u8"), ("rank", "<u4"), ("ranks", "<u4"),
+    ("process", "<u4"),  # its rank in its largest communicator
+    ("span", "<f4"), ("work", "<f4"), ("duration", "<f4"), ("bytes", "<f4"),
+    ("chance", "<f4"),  # with which the row was sent
+    ("host", "<u4"),  # set by the receiver
+    ("stage", "<u2"), ("collective", "u1"),
+    ("is_partial", "u1"),  # some calls were not timed, so the work may include waits
+])  # fmt: skip
+
+_IS_MATCHED = np.isin(np.arange(256), list(COLLECTIVES))
+_JOB_ROWS = 8192  # a second, for a communicator of each rank
+_FEWEST_ROWS, _MOST_ROWS = 0.5, 128.0  # a second, of one rank and communicator
+_KEPT_INTERVALS = 1024
+_MOST_COMMUNICATORS = 4096
+_MISSING_NS = 5_000_000_000  # by which the CPU, which notices a missing call, may run ahead
+_FEWEST_TRANSFERS = 4
+_STAGES = 1021
+
+
+def stage_of(transfers: Iterable[tuple[int, Sequence[int]]]) -> int:
+    """Returns a label that the processes of one pipeline stage share; 0: the process is in no pipeline.
+
+    `transfers` has its rank in each communicator, with the peers of its recent sends and receives there.
+    """
+    places = {
+        rank // min(abs(peer - rank) for peer in peers)
+        for rank, peers in transfers
+        if len(peers) >= _FEWEST_TRANSFERS and len(set(peers)) <= 2 and rank not in peers
+    }
+    return 1 + sum((place + 1) * 67**index for index, place in enumerate(sorted(places))) % _STAGES if places else 0
+
+
+def _mixed(values: Array) -> Array:
+    for _ in range(3):
+        values = (values ^ values >> np.uint64(31)) * np.uint64(0x9E3779B97F4A7C15)
+    return values
+
+
+class Timeline:
+    """The calls of one process. Times are in ns."""
+
+    def __init__(self) -> None:
+        # The last intervals in which it was in some call, and the time in calls before each.
+        self._begins: Array = np.zeros(1, np.int64)
+        self._ends: Array = np.zeros(1, np.int64)
+        self._before: Array = np.zeros(1, np.int64)
+        self._last: dict[int, tuple[int, int, int]] = {}  # by communicator: a number, its end, and the time in calls
+        self._missing: dict[int, int] = {}  # the last notice, by communicator
+        self._staged = 0, 0  # the end of the last row of a pipeline, and the time in calls
+
+    @property
+    def waited(self) -> int:
+        """The time in calls so far."""
+        return int(self._before[-1] + self._ends[-1] - self._begins[-1])
+
+    def rows(self, calls: Array, main: str, rank: int, ranks: int, stage: int) -> bytes:
+        """Takes in the next calls. The process has `rank` in its largest communicator, `main`."""
+        notices = calls["is_missing"] != 0
+        self._missing.update(calls[notices][["communicator", "end"]].tolist())
+        calls = calls[~notices]
+        if not len(calls):
+            return b""
+        self._add(calls)
+        for table in (self._last, self._missing):
+            while len(table) > _MOST_COMMUNICATORS:
+                del table[next(iter(table))]
+        rate = min(max(_JOB_ROWS / ranks, _FEWEST_ROWS), _MOST_ROWS)
+        calls = calls[_IS_MATCHED[calls["collective"]]]
+        parts = [self._spans(calls[calls["communicator"] == each], rate) for each in np.unique(calls["communicator"])]
+        if stage and self._ends[-1] - self._staged[0] >= 2e9 / rate:
+            parts.append(self._stage_row(main, rank, ranks))
+        for part in parts:
+            part["process"], part["stage"] = rank, stage
+        return b"".join(part.tobytes() for part in parts)
+
+    def _add(self, calls: Array) -> None:
+        first = max(0, len(self._begins) - _KEPT_INTERVALS)
+        begins = np.concatenate([self._begins[first:], np.maximum(calls["begin"], self._begins[first])])
+        ends = np.maximum(np.concatenate([self._ends[first:], calls["end"]]), begins)
+        order = begins.argsort(kind="stable")
+        begins, ends = begins[order], np.maximum.accumulate(ends[order])
+        is_apart = begins[1:] > ends[:-1]
+        self._begins, self._ends = begins[np.append(True, is_apart)], ends[np.append(is_apart, True)]
+        lengths = self._ends - self._begins
+        self._before = self._before[first] + lengths.cumsum() - lengths
+
+    def _waited_until(self, times: Array) -> Array:
+        index = np.maximum(self._begins.searchsorted(times, "right") - 1, 0)
+        waited: Array = self._before[index] + np.maximum(np.minimum(times, self._ends[index]) - self._begins[index], 0)
+        return waited
+
+    def _partial_until(self, communicator: int) -> int:
+        return max((at + _MISSING_NS for other, at in self._missing.items() if other != communicator), default=0)
+
+    def _spans(self, calls: Array, rate: float) -> Array:
+        """Returns a sample of one communicator's rows, in which all ranks choose about the same calls."""
+        communicator = int(calls["communicator"][0])
+        number, end, waited_then = self._last.pop(communicator, (0, 0, 0))
+        ends = np.maximum.accumulate(np.append(end, calls["end"]))
+        numbers = np.append(number, calls["number"]).astype(np.uint64)
+        waited = self._waited_until(ends)
+        if end < self._begins[0]:
+            waited[0] = waited_then
+        self._last[communicator] = int(numbers[-1]), int(ends[-1]), int(waited[-1])
+        rows = np.zeros(len(calls), ROW)
+        for name in ("communicator", "rank", "ranks", "bytes", "collective"):
+            rows[name] = calls[name]
+        rows["call"] = _mixed(_mixed(numbers[:-1] << np.uint64(32) | numbers[1:]) ^ calls["communicator"])
+        spans = ends[1:] - ends[:-1]
+        rows["span"] = spans / 1e9
+        rows["work"] = np.maximum(spans - waited[1:] + waited[:-1], 0) / 1e9
+        rows["duration"] = np.minimum(ends[1:] - calls["begin"], spans) / 1e9  # the calls of a group share their time
+        rows["is_partial"] = ends[:-1] < self._partial_until(communicator)
+        rows["chance"] = np.minimum(np.maximum(rows["span"] * rate, (rate - _FEWEST_ROWS) / len(rows)), 1)
+        return rows[(rows["call"] < rows["chance"] * 2.0**64) & (ends[:-1] > 0)]
+
+    def _stage_row(self, main: str, rank: int, ranks: int) -> Array:
+        (begin, waited), self._staged = self._staged, (int(self._ends[-1]), self.waited)
+        row = np.zeros(1 if begin else 0, ROW)
+        row["communicator"], row["rank"], row["ranks"], row["chance"] = zlib.crc32(main.encode()) << 32, rank, ranks, 1
+        row["span"] = (self._ends[-1] - begin) / 1e9
+        row["work"] = np.maximum(row["span"] - (self.waited - waited) / 1e9, 0)
+        row["is_partial"] = begin < self._partial_until(-1)
+        return row
