@@ -14,6 +14,7 @@
 #include "bootstrap/agent/agent_client.h"
 #include "bootstrap/interfaces.h"
 #include "bootstrap/process_server.h"
+#include "observe/call_times.h"
 #include "observe/wait_times.h"
 
 namespace theseus {
@@ -64,6 +65,7 @@ struct OwnCallPage {
     fd = std::move(made->fd);
     const auto beat = [this] { page->heartbeat_ns.store(now_ns(), std::memory_order_relaxed); };
     beat();
+    start_call_times();
     (*server)->loop().add_timer(kCallPageHeartbeatSeconds, beat);
     (*server)->loop().add_timer(kWaitTimesSeconds, [] {
       if (std::string times = encode_wait_times(); !times.empty()) AgentClient::instance().report(std::move(times));
@@ -183,8 +185,13 @@ void CallRecorder::end_wait(uint64_t now) {
   slot->waiting_since_ns.store(0, std::memory_order_relaxed);
   const uint64_t waited = now - std::min(now, since);
   slot->waited_ns.store(slot->waited_ns + waited, std::memory_order_release);
-  if (const uint64_t calls = slot->calls; calls != 0)
-    count_wait(static_cast<Collective>(slot->entries[(calls - 1) % CallSlot::kCalls].kind & 0xff), waited);
+  const uint64_t calls = slot->calls;
+  if (calls == 0) return;
+  const auto collective = static_cast<Collective>(slot->entries[(calls - 1) % CallSlot::kCalls].kind & 0xff);
+  count_wait(collective, waited);
+  // The host engine times the other calls.
+  if (collective == Collective::SendRecv || collective == Collective::AllToAllV)
+    add_call_time({.begin_ns = since, .end_ns = now});
 }
 
 void CallRecorder::fail(const std::string& message) {

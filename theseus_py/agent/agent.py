@@ -17,7 +17,6 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 
 from theseus_py import _core
 from theseus_py.agent.evidence import collect
-from theseus_py.agent.ipc.calls import SAMPLE_SECONDS
 from theseus_py.agent.ipc.reports import RankReport
 from theseus_py.agent.ipc.server import Client, Server
 from theseus_py.agent.ipc.standing import Standing
@@ -143,7 +142,6 @@ class Agent:
             self._load_addresses()
             self._join(kept)
         self._spawn(self._carry.run())
-        self._spawn(self._sample_calls())
         self._spawn(self.recorder.run())
         self._spawn(self._ticks())
         self._spawn(self._monitoring())
@@ -201,14 +199,6 @@ class Agent:
         if replica.is_due_for_compaction and self.log.log_id and self._compaction_asked != asked:
             self._compaction_asked = asked
             replica.propose(COMPACTION, lambda _: None)
-
-    async def _sample_calls(self) -> None:
-        while True:
-            now = time.monotonic_ns()
-            for client in self._ranks:
-                if client.calls is not None:
-                    client.calls.sample(now)
-            await asyncio.sleep(SAMPLE_SECONDS)
 
     async def _monitoring(self) -> None:
         pause, began = None, time.monotonic()

@@ -11,7 +11,7 @@ import msgspec
 
 from theseus_py.agent.ipc.calls import CallWatch
 from theseus_py.agent.view import AgentView
-from theseus_py.diagnosis.evidence import Evidence, Host
+from theseus_py.diagnosis.evidence import Evidence, Host, Late
 from theseus_py.finding import Finding
 
 __all__ = ["collect", "examine", "report_of"]
@@ -19,10 +19,10 @@ __all__ = ["collect", "examine", "report_of"]
 _Result = TypeVar("_Result")
 
 
-def report_of(agent: AgentView, pages: Iterable[CallWatch]) -> Host:
+def report_of(agent: AgentView, pages: Iterable[CallWatch], late: Iterable[Late] = ()) -> Host:
     """Returns this host's report."""
     now = time.monotonic_ns()
-    return Host(agent.host, agent.name_of(agent.host), tuple(each.report(now) for each in pages))
+    return Host(agent.host, agent.name_of(agent.host), tuple(each.report(now) for each in pages), tuple(late))
 
 
 async def _ask(agent: AgentView, finished: Container[str] = ()) -> tuple[list[bytes], tuple[str, ...]]:

@@ -41,7 +41,7 @@ def diagnose(
 
 
 def _settled_verdict(agent: AgentConnection) -> Verdict:
-    """Asks again for a while if a wait or a delay has only just begun."""
+    """Asks again for a while if a wait has only just begun."""
     import msgspec
 
     from theseus_py.diagnosis.evidence import Evidence

@@ -3,7 +3,7 @@
 evidence   what the agents report of their ranks
 job        that evidence by communicator, and the form of a finding
 waits      follows long waits to the ranks that cause them
-lateness   finds the ranks that the others keep waiting for
+lateness   words the ranks that the others keep waiting for
 mismatch   finds the ranks whose calls differ
 failure    finds the first failure of a job
 verdict    all findings about a job

@@ -9,21 +9,18 @@ import msgspec
 from theseus_py.finding import Finding
 
 __all__ = [
-    "HISTORY_SECONDS",
     "Call",
     "Cause",
     "Evidence",
     "Host",
+    "Late",
     "Member",
     "Place",
     "Process",
-    "Sample",
     "SlowNic",
     "Wait",
     "host_label",
 ]
-
-HISTORY_SECONDS = 48.0  # the age of a process's oldest sample
 
 
 def host_label(host: str, otherwise: str) -> str:
@@ -77,12 +74,16 @@ class Member(msgspec.Struct, frozen=True):
     closed: bool = False
 
 
-class Sample(msgspec.Struct, frozen=True, array_like=True):
-    """The counters of a process at one time."""
+class Late(msgspec.Struct, frozen=True):
+    """A rank that the others wait for in every step."""
 
-    age: float
-    waited: float  # seconds that it had waited in calls
-    calls: int
+    rank: int  # in its largest communicator
+    host: str
+    communicator: str  # the first 8 digits of the one that shows it best,
+    place: int  # and its rank there
+    seconds: float  # for which it has been late
+    waited: float  # the share of the time that it is in calls
+    others_waited: float
 
 
 class Process(msgspec.Struct, frozen=True):
@@ -90,7 +91,6 @@ class Process(msgspec.Struct, frozen=True):
 
     pid: int
     members: tuple[Member, ...]
-    samples: tuple[Sample, ...] = ()  # oldest first
     stopped: bool = False  # by a signal or a debugger
     silent: float = 0.0  # since its last heartbeat
     unlisted: int = 0  # ranks that its call page has no room for
@@ -104,6 +104,7 @@ class Host(msgspec.Struct, frozen=True):
     host: str  # as in the job's member list
     name: str
     processes: tuple[Process, ...]
+    late: tuple[Late, ...] = ()  # from the leader, for the whole job
 
 
 class SlowNic(msgspec.Struct, frozen=True):

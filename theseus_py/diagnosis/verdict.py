@@ -10,7 +10,7 @@ import msgspec
 
 from theseus_py.diagnosis.evidence import Evidence
 from theseus_py.diagnosis.job import Actor, Communicator, Finding, Job
-from theseus_py.diagnosis.lateness import is_undecided, late_ranks
+from theseus_py.diagnosis.lateness import late_ranks
 from theseus_py.diagnosis.mismatch import mismatch_in
 from theseus_py.diagnosis.network import cause_finding, cause_text, slow_nic_finding
 from theseus_py.diagnosis.waits import HANG_SECONDS, WaitGraph
@@ -29,7 +29,7 @@ class Verdict:
 
     findings: list[Finding]
     notes: list[str]
-    undecided: bool  # later evidence may show more: a wait or a delay has only just begun
+    undecided: bool  # later evidence may show more: a wait has only just begun
     hosts: int
     processes: int
     communicators: int
@@ -71,11 +71,11 @@ def judge(evidence: Evidence, asked: float = 0.0) -> Verdict:
     findings += [_of_part(each) for each in evidence.listed if each.severity == "fault" and (each.nic or each.gpu)]
     findings += [slow_nic_finding(each) for each in evidence.slow_nics]
     findings += filter(None, map(cause_finding, evidence.causes))
-    findings += late_ranks(job)
+    findings += late_ranks(job, (each for host in evidence.hosts for each in host.late))
     waits = (wait for actor in job.actors for member in actor.process.members for wait in member.waits)
     may_hang = any(wait.stalled > _NOTABLE_SECONDS + asked and wait.seconds < HANG_SECONDS for wait in waits)
     undecided = (may_hang and not any("waiting" in each.facts for each in findings)) or (
-        not findings and (is_undecided(job, asked) or any(each.open for each in evidence.causes))
+        not findings and any(each.open for each in evidence.causes)
     )
     return Verdict(
         findings, list(_notes(evidence, job)), undecided, len(evidence.hosts), len(job.actors), len(job.communicators)

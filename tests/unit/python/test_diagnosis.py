@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from theseus_py.diagnosis.evidence import Call, Cause, Evidence, Host, Member, Place, Process, Sample, SlowNic, Wait
+from theseus_py.diagnosis.evidence import Call, Cause, Evidence, Host, Late, Member, Place, Process, SlowNic, Wait
 from theseus_py.diagnosis.verdict import judge
 
 
@@ -45,19 +45,6 @@ class Scene:
             for _ in range(iterations):
                 self.call(rank, self.group_of(rank))
                 self.call(rank, "world")
-
-    def sample(self, share: Callable[[int, float], float]) -> None:
-        """Gives each rank 48 s of history, in which it has waited `share(rank, age)` of the time."""
-        for rank in self.calls:
-            for group in (name for name, members in self.groups.items() if rank in members):
-                self.call(rank, group, age=0.0)
-            waited, calls, samples = 0.0, 0, []
-            for step in range(97):
-                age = 48 - step / 2
-                waited += share(rank, age) / 2
-                calls += all(share(each, age) < 1 for each in self.calls)  # a rank that only waits stops the job
-                samples.append(Sample(age, waited, calls))
-            self.extra[rank]["samples"] = tuple(samples)
 
     def _process(self, rank: int) -> Process:
         members = tuple(
@@ -135,13 +122,6 @@ def test_a_short_wait_is_undecided() -> None:
     assert (verdict.findings, verdict.undecided) == ([], True)
     assert judge(scene.evidence(), asked=1.0).undecided
     assert not judge(scene.evidence(), asked=1.5).undecided, "it began after the first look"
-
-
-def test_a_rank_that_was_late_only_after_the_first_look_is_not_waited_for() -> None:
-    scene = pairs()
-    scene.sample(lambda rank, age: 0.1 if rank == 5 and age < 1 else 0.6)
-    assert judge(scene.evidence(), asked=1.0).undecided
-    assert not judge(scene.evidence(), asked=2.0).undecided
 
 
 @pytest.mark.parametrize("state", [{"stopped": True}, {"silent": 4.0}])
@@ -239,34 +219,16 @@ def test_a_failed_communicator_names_the_rank_with_another_call() -> None:
 
 
 @pytest.mark.parametrize("late", [[5], [4, 5, 6, 7]])
-def test_late_ranks_are_those_that_wait_least(late: list[int]) -> None:
+def test_late_ranks_are_those_that_the_leader_has_found(late: list[int]) -> None:
+    leader, other = pairs().evidence().hosts
+    found = tuple(Late(rank, "h1", name, rank, 12.0, 0.1, 0.6) for rank in late for name in ("world", "closed"))
+    (finding,) = judge(Evidence((msgspec.structs.replace(leader, late=found), other))).to_data()["findings"]
+    assert (finding["kind"], [each["rank"] for each in finding["ranks"]]) == ("late", late)
+    assert (finding["seconds"], finding["share_waited"], finding["share_waited_by_others"]) == (12, 0.1, 0.6)
+
+
+def test_a_slow_nic_is_a_finding() -> None:
     scene = pairs()
-    scene.sample(lambda rank, age: 0.1 if rank in late else 0.6)
-    assert scene.causes() == [("late", late)]
-
-
-def test_a_rank_that_waits_for_a_later_one_is_not_late() -> None:
-    scene = Scene(3, first=[0, 1], second=[1, 2])
-    scene.sample(lambda rank, age: [0.9, 0.5, 0.1][rank])
-    assert scene.causes() == [("late", [2])]
-
-
-def test_a_rank_that_is_late_in_each_long_iteration_is_found() -> None:
-    scene = pairs()
-    scene.sample(lambda rank, age: 0.9 if rank != 3 and age % 12 >= 8 else 0.0)
-    assert scene.causes() == [("late", [3])]
-
-
-def test_one_delay_and_delays_in_turn_make_no_rank_late() -> None:
-    for share in (lambda rank, age: float(rank != 0 and 2 < age < 9), lambda rank, age: 0.9 * (rank != int(age) % 8)):
-        scene = pairs()
-        scene.sample(share)
-        assert scene.causes() == []
-
-
-def test_a_slow_nic_makes_no_rank_late() -> None:
-    scene = pairs()
-    scene.sample(lambda rank, age: 0.9)
     verdict = judge(scene.evidence(slow_nics=(SlowNic("h1", "eth2", "10.2.0.2", 0.125),)))
     assert [each.summary for each in verdict.findings] == ["NIC eth2 (10.2.0.2) of host h1 runs at 12% of its speed"]
 

@@ -11,9 +11,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import msgspec
+import numpy as np
 import pytest
 from process.agents import eventually
 
+from benchmarks.watching.timed_jobs import overlapped
 from theseus_py.agent.ipc.waits import read_waits
 from theseus_py.agent.ipc.wire import BadFrame, Packer
 from theseus_py.agent.recording import file as files
@@ -22,7 +24,7 @@ from theseus_py.agent.recording.messages import START, Process, Pulse
 from theseus_py.agent.recording.narrator import Narrator
 from theseus_py.agent.recording.network import Findings
 from theseus_py.agent.recording.relief import Relief
-from theseus_py.agent.recording.samples import Thinner, sample_of
+from theseus_py.agent.recording.samples import Sampler, Thinner
 from theseus_py.agent.recording.steps import StepLearner, find_steps
 from theseus_py.record import AnyLine, Event, Header, Hosts, Nic, Sample
 from theseus_py.report.reader import read
@@ -359,13 +361,19 @@ def test_hosts_of_one_name_get_their_own():
     assert narrator.names == {"a": "box@10.0.0.1", "b": "box@10.0.0.2", "c": "box@10.0.0.2#2", "d": "other"}
 
 
-def test_a_sample_names_the_rank_that_waits_least():
-    def pulse(rank, waiting, **flags):
-        return Pulse("", processes=(Process(rank, rank, "world", waiting=waiting, **flags),), steps=4.0, sent=10.0)
-
-    pulses = {"a": pulse(0, 0.5), "b": pulse(1, 0.5), "c": pulse(2, 0.2)}
-    assert sample_of(9.0, 2.0, pulses) == Sample(9.0, 2.0, 8.0, pytest.approx(0.8), 20.0, ((2, "c", 0.6),))
-    assert sample_of(9.0, 2.0, pulses | {"c": pulse(2, 0.2, is_profiled=True)}).waited_for == ()
+def test_samples_name_the_rank_that_is_waited_for_and_traffic_is_written_rarely():
+    sampler, lines = Sampler(), []
+    pulses = [Pulse("", processes=(Process(0, 0, "world", waiting=0.25),), steps=4.0, sent=10.0)] * 4
+    assert sampler.sample(9.0, 2.0, pulses, {}) == Sample(9.0, 2.0, 8.0, 0.5, 20.0)
+    samples = []
+    for time, (_, rows) in enumerate(overlapped(4, 20, lambda _: np.array([1, 1, 2, 1])).rounds()):
+        sampler.stragglers.take("host0", rows["host0"])
+        samples.append(sampler.sample(time, 1.0, pulses, {"host0": "c"}))
+        lines += sampler.traffic(time)
+    assert {row[:2] for each in samples for row in each.waited_for} == {(2, "c")}
+    assert max(each.late or 0 for each in samples) == 0.25
+    lines += sampler.traffic(time, is_last=True)
+    assert len(lines) == 2 and lines[-1].rows[0].calls == 20 * 40 - 1
 
 
 def test_old_jobs_get_long_samples_except_around_events_and_nothing_is_dropped():

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections import deque
 from typing import Any, NamedTuple
 
 from theseus_py import _core
 from theseus_py.agent.ipc.process import ProcessState
-from theseus_py.diagnosis.evidence import HISTORY_SECONDS, Call, Member, Process, Sample, Wait
+from theseus_py.diagnosis.evidence import Call, Member, Process, Wait
 from theseus_py.diagnosis.failure import is_error
 
-__all__ = ["SAMPLE_SECONDS", "CallWatch", "Rank"]
+__all__ = ["CallWatch", "Rank"]
 
-SAMPLE_SECONDS = 0.5
+_RECENT_NS = 120_000_000_000  # longer than a step
 _CALLS_PER_SLOT = 32  # CallSlot::kCalls
 _HEARTBEAT_NS = 500_000_000  # a living process has several in this time
 _PROFILED = b"nccl:"  # Watched::kIdPrefix
@@ -26,9 +25,13 @@ class Rank(NamedTuple):
     rank: int
     ranks: int
 
+    @property
+    def is_profiled(self) -> bool:
+        return self.communicator.startswith(_PROFILED.decode())
+
 
 class CallWatch:
-    """One process's call page, and the history of its counters. Times are this host's monotonic clock in ns."""
+    """One process's call page. Times are this host's monotonic clock in ns."""
 
     def __init__(self, descriptor: int, pid: int) -> None:
         """Maps the page. Raises InvalidArgument if it is none."""
@@ -41,15 +44,14 @@ class CallWatch:
         self.host_name = _text(self._page.read()["host_name"])
         self._read = 0  # the page's sum, which falls when a communicator is destroyed
         self._waited = 0
-        self._samples: deque[tuple[int, int, int]] = deque(maxlen=int(HISTORY_SECONDS / SAMPLE_SECONDS) + 4)
-
-    def sample(self, now: int) -> None:
-        """Adds the counters to the history. Call it every SAMPLE_SECONDS."""
-        self._samples.append(self._counters(now))
+        self.transfers: list[tuple[int, list[int]]] = []  # from `ranks`: each, with its recent transfers' peers
 
     def counters(self) -> tuple[int, int, int]:
         """Returns the time, the ns that the process has waited in calls, and its calls."""
-        return self._counters(time.monotonic_ns())
+        now = time.monotonic_ns()
+        before, self._read = self._read, self._page.waited_ns(now)
+        self._waited += max(0, self._read - before)
+        return now, self._waited, self._page.calls
 
     @property
     def steps(self) -> int:
@@ -81,7 +83,12 @@ class CallWatch:
         if error_at > self._error_at:
             self.errors, self._error_at = self.errors + 1, error_at
         failed = {each["communicator"] for each in slots if each["failure"]}
-        working = (each for each in slots if each["communicator"] not in failed and not each["closed"])
+        working = [each for each in slots if each["communicator"] not in failed and not each["closed"]]
+        since = time.monotonic_ns() - _RECENT_NS
+        self.transfers = [
+            (slot["rank"], [each["peer"] for each in slot["calls"] if each["peer"] >= 0 and each["time_ns"] > since])
+            for slot in working
+        ]
         return {Rank(_text(each["communicator"]), each["rank"], each["ranks"]) for each in working}
 
     def last_calls(self) -> list[tuple[int, tuple[str, int, int]]]:
@@ -90,11 +97,6 @@ class CallWatch:
         return [
             (each["order"], (each["kind"], each["tally"], each["count"])) for slot in slots for each in slot["calls"]
         ]
-
-    def _counters(self, now: int) -> tuple[int, int, int]:
-        before, self._read = self._read, self._page.waited_ns(now)
-        self._waited += max(0, self._read - before)
-        return now, self._waited, self._page.calls
 
     def report(self, now: int) -> Process:
         """Returns the state of the process."""
@@ -106,11 +108,9 @@ class CallWatch:
         for slot in page["slots"]:
             if 0 <= slot["rank"] < slot["ranks"]:
                 slots.setdefault((slot["communicator"], slot["rank"]), []).append(slot)
-        samples = (*self._samples, self._counters(now))
         return Process(
             self._pid,
             tuple(_member(each, now) for each in slots.values()),
-            tuple(Sample(_age(at, now), round(waited / 1e9, 4), calls) for at, waited, calls in samples),
             stopped=self._state.is_stopped(),
             silent=_age(page["heartbeat_ns"], now),
             unlisted=page["unlisted"],

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from theseus_py.agent.ipc.call_times import is_call_times, read_call_times
 from theseus_py.agent.ipc.calls import CallWatch
 from theseus_py.agent.ipc.reports import Reports
 from theseus_py.agent.ipc.standing import Standing, read_standing
@@ -56,6 +57,7 @@ class Client:
         self.diagnosis = ""
         self.reports = Reports()
         self.waits: list[dict[str, Any]] = []
+        self.call_times: deque[bytes] = deque(maxlen=64)  # reports that the meter has not taken
         self.standing: Standing | None = None
         self.reported_trouble = ("", "")
         self.appends: deque[tuple[int, bytes, int | None]] = deque()  # not yet examined: ticket, record, descriptor
@@ -282,6 +284,8 @@ class Server:
     def _report(self, client: Client, frame: Frame) -> None:
         if client.role == Role.RANK and is_waits(frame.payload):
             client.waits = read_waits(frame.payload)
+        elif client.role == Role.RANK and is_call_times(frame.payload):
+            client.call_times.append(read_call_times(frame.payload))
         elif client.role == Role.RANK:
             client.reports.take(frame.payload, time.monotonic())
 

@@ -50,6 +50,7 @@ class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     succeeded: bool = False  # all its processes have exited with status 0
     file: str = ""  # the name of its record, unless that cannot be written
     hardware: bytes = b""  # its encoded Facts (hardware/judges/cluster.py)
+    spans: bytes = b""  # the rows of stragglers/timeline.py
 
     @property
     def is_sending(self) -> bool:

@@ -8,18 +8,22 @@ from collections import Counter, deque
 from collections.abc import Iterable
 from typing import Any
 
+import numpy as np
+
 from theseus_py import _core
-from theseus_py.agent.ipc.calls import CallWatch
+from theseus_py.agent.ipc.calls import CallWatch, Rank
 from theseus_py.agent.ipc.server import Client
 from theseus_py.agent.ipc.wire import Kind
 from theseus_py.agent.recording.messages import Process
 from theseus_py.agent.recording.steps import StepLearner
 from theseus_py.errors import TheseusError
 from theseus_py.healing.layout import NicInfo, inventory_of, nics_of
+from theseus_py.stragglers.timeline import CALL, Timeline, stage_of
 
 __all__ = ["Meter"]
 
 _MOST_ENDED = 64  # processes whose pages are kept
+_TIMED_SECONDS = 30.0  # without a timed call, after which the flows tell how long a process waits
 _PACE_READINGS = 8
 _FLOWS_PER_READ = 256  # with more flows, the pages are read less often
 _LEARN_SECONDS = 1.0, 5.0  # the first process is looked at within this time, and a successor within that
@@ -70,6 +74,25 @@ class _Watched:
         self.at, self.waited_ns, self.calls = self.page.counters()
         self._born: dict[str, float] = {}
         self._first_seen = 0.0
+        self._main: Rank | None = None  # None: its calls are those of several ranks
+        self._timeline = Timeline()
+        self._timed_until = 0.0
+        self._told = 0.0  # of the timeline's seconds in calls
+
+    def spans(self, now: float) -> bytes:
+        """Returns the rows of the calls that it has reported since the last time."""
+        calls, before = np.frombuffer(b"".join(self.client.call_times), CALL), self._timeline.waited
+        self.client.call_times.clear()
+        rows = self._timeline.rows(calls, *self._main, stage_of(self.page.transfers)) if self._main else b""
+        if self._timeline.waited > before:
+            self._timed_until = now + _TIMED_SECONDS
+        return rows
+
+    def _in_kernels(self, seconds: float) -> float:
+        """Returns the share of the time. A long call is known only at its end, and so counts afterwards."""
+        waited = min(seconds, self._timeline.waited / 1e9 - self._told)
+        self._told += waited
+        return waited / seconds
 
     def measure(self, now: float) -> Process:
         at, waited_ns, calls = self.page.counters()
@@ -86,7 +109,11 @@ class _Watched:
         main = max(ranks, key=lambda each: (each.ranks, self._born[each.communicator], each.communicator, -each.rank))
         newest = max(ranks, key=lambda each: (self._born[each.communicator], each.ranks, each.communicator))
         self.rank = main.rank
-        is_profiled = waited_ns == 0  # the real NCCL does not say how long its kernels wait
+        self._main = main if threads == 1 else None
+        is_timed = now < self._timed_until and any(each.is_profiled for each in ranks)
+        if is_timed:
+            waiting = self._in_kernels(seconds)
+        is_profiled = waited_ns == 0 and not is_timed
         return Process(
             self.client.nonce, self.rank, main.communicator,
             newest.communicator, newest.ranks, now - self._born[newest.communicator],
@@ -107,6 +134,7 @@ class Meter:
         self._nic_lists: list[list[NicInfo]] = []
         self._nic_bytes: Counter[int] = Counter()
         self.processes: tuple[Process, ...] = ()
+        self.spans = b""
         self.nics: tuple[NicInfo, ...] = ()
         self.sent = 0.0
         self.last_bytes: Counter[int] = Counter()  # by NIC id, what the last measurement has added
@@ -206,6 +234,7 @@ class Meter:
         lists = [each.flows.nics for each in watched]
         if lists != self._nic_lists and any(lists):
             self._nic_lists, self.nics = lists, inventory_of("", lists).nics
+        self.spans = b"".join(each.spans(now) for each in (*watched, *self._left))
         for each in self._left:
             each.page.ranks()  # counts its last errors
             self._ended_failures += each.page.errors

@@ -18,7 +18,7 @@ from theseus_py.agent.recording.findings import FindingList
 from theseus_py.agent.recording.messages import Over, Pulse
 from theseus_py.agent.recording.network import Findings, NetworkEvents
 from theseus_py.agent.recording.roster import Change, Roster
-from theseus_py.agent.recording.samples import Budget, Thinner, sample_of
+from theseus_py.agent.recording.samples import Budget, Sampler, Thinner
 from theseus_py.agent.recording.watchdog import Watchdog
 from theseus_py.record import AnyLine, Event, Host, Hosts, Nic, Sample, Schedule, Schedules
 
@@ -76,6 +76,7 @@ class Narrator:
         self.network = NetworkEvents()
         self.findings, self.watchdog = FindingList(), Watchdog()
         self._hardware = ClusterJudge()
+        self.sampler = Sampler()
         self.recent: deque[Event] = deque(maxlen=_EVENTS_KEPT)
         self.counts: Counter[str] = Counter()  # of the events, by `what`
         self.hosts: tuple[Host, ...] = ()
@@ -94,6 +95,7 @@ class Narrator:
 
     def take(self, host: str, pulse: Pulse, now: float) -> None:
         self._pulses[host] = now, pulse
+        self.sampler.stragglers.take(host, pulse.spans)
         self._roster.take(host, pulse.processes, now)
         if pulse.schedules is not None:
             self._schedules_of[host] = pulse.schedules
@@ -117,6 +119,7 @@ class Narrator:
         # Also of hosts without processes, which a GPU's fault may have killed.
         found = [*self.watchdog.findings, *(each for pulse in self._named(now).values() for each in pulse.findings)]
         found += self._hardware.take(now, {host: pulse.hardware for host, pulse in pulses.items()}, found)
+        found += self.sampler.stragglers.findings
         return self._told(time, self.findings.events(time, found, {*pulses, ""} if pulses else ()))
 
     def relieved(self, now: float) -> set[int]:
@@ -183,7 +186,7 @@ class Narrator:
         self._roster.epoch, time = time - now, float(math.floor(time))
         changes = self._roster.changes(now)
         seconds, self._sampled = (time - self._sampled if self._sampled else 1.0), time
-        sample = sample_of(time, seconds, pulses) if seconds > 0 else None
+        sample = self.sampler.sample(time, seconds, pulses.values(), self.names) if seconds > 0 else None
         if sample is not None and sample.steps is not None and not self._has_steps:
             earlier = median(each.earlier_steps for each in pulses.values() if each.steps is not None)
             sample, self._has_steps = msgspec.structs.replace(sample, earlier_steps=round(earlier)), True
@@ -199,6 +202,7 @@ class Narrator:
             return []
         lines: list[AnyLine] = [*self._hosts(now, time, members, rate), *self._in_use(now, time)]
         lines += [] if sample is None else self._thinner.add(sample, time - (self._began or time))
+        lines += self.sampler.traffic(time)
         busy, self._busy = self._busy, sum(bool(pulse.processes) for pulse in pulses.values())
         if self._busy < busy:  # that host's file is about to end
             lines += self.flush()
@@ -209,8 +213,8 @@ class Narrator:
         return lines + self._told(time, events) + self.list_findings(now, time)
 
     def flush(self) -> list[AnyLine]:
-        """Returns the samples that are held back."""
-        return list(self._thinner.flush())
+        """Returns the lines that are held back."""
+        return [*self._thinner.flush(), *self.sampler.traffic(self._sampled, is_last=True)]
 
     def _change(self, change: Change) -> Event:
         host = self.names[change.host]

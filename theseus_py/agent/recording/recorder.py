@@ -170,6 +170,7 @@ class Recorder:
             healing_map(agent.rank_reports(), self.findings()), troubles, self._schedules if is_news else None,
             meter.earlier_steps, self._own_relieved(), findings=findings, hardware=facts.encode(),
             counted_steps=meter.counted_steps, failures=meter.failures, succeeded=meter.has_succeeded,
+            spans=meter.spans,
             file=self._file.path.name if self._is_open and self._file and not self._problem() else "",
         )  # fmt: skip
         self._send({*agent.members.voters, agent.host}, pulse)
@@ -264,7 +265,9 @@ class Recorder:
     def evidence(self) -> bytes:
         """Returns this host's report for a diagnosis, as JSON."""
         self._meter.follow(self._ranks())
-        return msgspec.json.encode(report_of(self._agent, self._meter.pages()))
+        replica = self._agent.replica
+        late = self._narrator.sampler.stragglers.late if replica is not None and replica.is_leader else ()
+        return msgspec.json.encode(report_of(self._agent, self._meter.pages(), late))
 
     @property
     def listed(self) -> list[Finding]:

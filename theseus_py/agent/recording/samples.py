@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean, median
 
-from theseus_py.agent.recording.messages import Process, Pulse
-from theseus_py.record import Sample
+from theseus_py.agent.recording.messages import Pulse
+from theseus_py.record import Bandwidth, Sample, Traffic
+from theseus_py.stragglers.analysis import Analysis
 
-__all__ = ["Budget", "Thinner", "sample_of"]
+__all__ = ["Budget", "Sampler", "Thinner"]
 
 _WAITED_FOR = 3  # ranks in a sample
-_LEAST_GAP = 0.05  # of the time, by which a rank must wait less than its peers
+_OWED_FADES = 0.99  # a second: waits in calls that overlap are counted twice, and must not pile up
+_TRAFFIC_SECONDS = 30.0
 _AGE_PER_PERIOD = 300.0  # a job of an hour gets a sample every 12 s,
 _LONGEST_PERIOD = 90.0  # and one of a week one every 90 s
 _BEFORE_EVENT = 15  # single samples
@@ -35,33 +37,48 @@ class Budget:
         return True
 
 
-def sample_of(time: float, seconds: float, pulses: Mapping[str, Pulse]) -> Sample | None:
-    """`pulses` are the latest, by the host's name. Returns None if no host has a process."""
-    busy = {host: pulse for host, pulse in pulses.items() if pulse.processes}
-    if not busy:
-        return None
-    counting = [pulse for pulse in busy.values() if pulse.counted_steps]
-    steps = [pulse.steps for pulse in counting or busy.values() if pulse.steps is not None]
-    peers: dict[str, list[tuple[str, Process]]] = defaultdict(list)
-    for host, pulse in busy.items():
-        for each in pulse.processes:
-            if each.main and not each.is_profiled:
-                peers[each.main].append((host, each))
-    # Ranks keep pace, so the time by which one waits less than its peers is time that they have waited for it.
-    late: Counter[tuple[int, str]] = Counter()
-    for members in peers.values():
-        usual = sorted(each.waiting for _, each in members)[len(members) // 2]
-        for host, each in members:
-            if usual - each.waiting >= _LEAST_GAP:
-                late[each.rank, host] += round((usual - each.waiting) * seconds * 1000)
-    return Sample(
-        time,
-        seconds,
-        (fmean if counting else median)(steps) * seconds if steps else None,
-        fmean(each.waiting for pulse in busy.values() for each in pulse.processes) * seconds,
-        fmean(pulse.sent for pulse in busy.values()) * seconds,
-        _most_waited_for(late),
-    )
+class Sampler:
+    """Makes the samples and the lines on traffic. `stragglers` must get the spans of every pulse."""
+
+    def __init__(self) -> None:
+        self.stragglers = Analysis()
+        self._owed = 0.0  # a wait for a late rank is known only at its end, and may not fit into that sample
+        self._bandwidths: tuple[Bandwidth, ...] = ()
+        self._traffic_at = 0.0
+        self._traffic_budget = Budget(500, 1 / 300)  # rows
+
+    def sample(self, time: float, seconds: float, pulses: Iterable[Pulse], names: Mapping[str, str]) -> Sample | None:
+        """`pulses` are the latest. Returns None if no host has a process."""
+        busy = [pulse for pulse in pulses if pulse.processes]
+        counting = [pulse for pulse in busy if pulse.counted_steps]
+        rates = [pulse.steps for pulse in counting or busy if pulse.steps is not None]
+        steps = (fmean if counting else median)(rates) * seconds if rates else None
+        waits = self.stragglers.round(seconds, steps, names)
+        if not busy:
+            return None
+        shares = [each.waiting for pulse in busy for each in pulse.processes]
+        waiting = fmean(shares) * seconds
+        owed = self._owed * _OWED_FADES + (waits.late or 0) / len(shares)
+        self._owed = max(0.0, owed - waiting)
+        return Sample(
+            time,
+            seconds,
+            steps,
+            waiting,
+            fmean(pulse.sent for pulse in busy) * seconds,
+            _most_waited_for(Counter({who: round(each * 1000) for who, each in waits.waited_for.items()})),
+            late=None if waits.late is None else min(owed, waiting),
+        )
+
+    def traffic(self, time: float, *, is_last: bool = False) -> list[Traffic]:
+        """Returns the totals if they have changed and are due."""
+        if not is_last and time < self._traffic_at + _TRAFFIC_SECONDS:
+            return []
+        self._traffic_at, rows = time, self.stragglers.bandwidths()
+        if rows == self._bandwidths or not (is_last or self._traffic_budget.spend(time, len(rows))):
+            return []
+        self._bandwidths = rows
+        return [Traffic(time, rows)]
 
 
 def _most_waited_for(milliseconds: Counter[tuple[int, str]]) -> tuple[tuple[int, str, float], ...]:
@@ -75,6 +92,7 @@ def _joined(samples: Sequence[Sample]) -> Sample:
     late: Counter[tuple[int, str]] = Counter()
     for rank, host, waited in (row for each in samples for row in each.waited_for):
         late[rank, host] += round(waited * 1000)
+    known = [each.late for each in samples if each.late is not None]
     return Sample(
         round(samples[-1].time, 3),
         round(seconds, 3),
@@ -84,6 +102,7 @@ def _joined(samples: Sequence[Sample]) -> Sample:
         _most_waited_for(late),
         sum(each.earlier_steps for each in samples),
         samples[-1].counted_steps,
+        round(sum(known), 3) if known else None,
     )
 
 
