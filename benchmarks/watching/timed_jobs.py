@@ -148,7 +148,9 @@ def recorded(file: Path, name: str) -> Job:
     for _, rows in sorted(steps.items()):
         rows.sort(key=lambda row: (int(row["stage"]), int(row["dp_rank"])))
         columns = "all_gather", "forward", "backward", "reduce_scatter", "step"
-        gather, forward, backward, scatter, step = (np.array([float(row[f"{each}_ms"]) / 1e3 for row in rows]) for each in columns)
+        gather, forward, backward, scatter, step = (
+            np.array([float(row[f"{each}_ms"]) / 1e3 for row in rows]) for each in columns
+        )
         computed = began + gather + forward + backward
         ended = max(began + step.max(), (computed + scatter).max())
         for own in grid:

@@ -104,8 +104,9 @@ Chain::Route Chain::route(void* context, uint64_t kind, void* parent, int pid) {
 }
 
 void* Chain::join(uint64_t kind, HandlePair handles) {
-  void* const number =
-      handles.own == nullptr ? nullptr : ((kind & (kOfProxy | kKernelChannel)) != 0 ? proxy_events_ : calls_).add(handles);
+  void* const number = handles.own == nullptr
+                           ? nullptr
+                           : ((kind & (kOfProxy | kKernelChannel)) != 0 ? proxy_events_ : calls_).add(handles);
   return number != nullptr ? number : handles.site;
 }
 

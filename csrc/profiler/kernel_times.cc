@@ -103,7 +103,8 @@ void KernelTimes::stop_channel(uint32_t number, uint64_t stamp, uint64_t now) {
     if (launched == nullptr) return;
     add_stamps(*launched, running.stamp, std::max(stamp, running.stamp));
     // A channel takes its stamp when its first transfer ends, while the others may still wait.
-    if (launched->call.number == 0 && std::exchange(last_transfer_[running.channel], launched->kernel) == launched->kernel)
+    if (launched->call.number == 0 &&
+        std::exchange(last_transfer_[running.channel], launched->kernel) == launched->kernel)
       has_missed_ = true;
     return;
   }
@@ -111,7 +112,8 @@ void KernelTimes::stop_channel(uint32_t number, uint64_t stamp, uint64_t now) {
   if (running.channel != 0) {
     unowned_[{running.stamp, running.channel}] = stamp;
     if (unowned_.size() > kMostLaunched) unowned_.erase(unowned_.begin());
-  } else if (Launched* const owner = owner_of(running); owner != nullptr && owner->channels > 0 && owner->call.end_ns == 0) {
+  } else if (Launched* const owner = owner_of(running);
+             owner != nullptr && owner->channels > 0 && owner->call.end_ns == 0) {
     add_stamps(*owner, running.stamp, stamp);
   }
 }
@@ -133,8 +135,10 @@ void KernelTimes::collect(uint64_t now, std::vector<TimedCall>& ended) {
     if (launched.is_shifted) add_other_channels(launched);
     if (launched.channels > 0) {
       // No stamp outlasts a turn of the ring.
-      const auto newest = std::find_if(calls_.rbegin(), calls_.rend(), [](auto& each) { return each.call.end_ns != 0; });
-      const bool is_overtaken = calls_.rend() - newest > static_cast<ptrdiff_t>(kStampRing) && (newest->kernel > launched.kernel + 1);
+      const auto newest =
+          std::find_if(calls_.rbegin(), calls_.rend(), [](auto& each) { return each.call.end_ns != 0; });
+      const bool is_overtaken =
+          calls_.rend() - newest > static_cast<ptrdiff_t>(kStampRing) && (newest->kernel > launched.kernel + 1);
       if (!is_overtaken && calls_.size() < kMostLaunched) break;
       has_missed_ = true;
       continue;
@@ -152,7 +156,8 @@ void KernelTimes::collect(uint64_t now, std::vector<TimedCall>& ended) {
     last_kernel = call.number == 0 ? launched.kernel : 0;
   }
   if (std::exchange(has_missed_, false)) ended.push_back({.end_ns = now, .is_missing = true});
-  if (std::exchange(has_delayed_, false)) ended.push_back({.communicator = own_.communicator, .end_ns = now, .is_missing = true});
+  if (std::exchange(has_delayed_, false))
+    ended.push_back({.communicator = own_.communicator, .end_ns = now, .is_missing = true});
 }
 
 }  // namespace theseus::profiler

@@ -31,7 +31,7 @@ enum Role : uint8_t { kCall, kOperation, kRelayed, kStep };
 struct Handle {
   uint64_t role : 2;
   uint64_t slot : 12;
-  uint64_t link : 18;  // of a call: its ticket plus 1, if it is timed
+  uint64_t link : 18;     // of a call: its ticket plus 1, if it is timed
   uint64_t request : 32;  // of a call's channel: its number
 };
 static_assert(kSlots == 1 << 12 && 2 * kMostRanks == 1 << 18 && KernelTimes::kTickets < 1 << 18);
@@ -80,7 +80,8 @@ void* start_step(void* parent) {
 
 // A call in a graph is no request: NCCL may report its launches only on some ranks.
 Handle enter_call(Watched& watched, const CollectiveCallEvent& call) {
-  if (call.function != nullptr && std::string_view(call.function) == "Broadcast") watched.kernels().enter_broadcast(call.captured);
+  if (call.function != nullptr && std::string_view(call.function) == "Broadcast")
+    watched.kernels().enter_broadcast(call.captured);
   if (call.captured) EventMask::instance().capture(watched.identity().hosts);
   return {kCall, 0, 0, call.captured ? 0 : watched.enter_collective(call.function, call.type, call.count)};
 }
@@ -110,14 +111,17 @@ Handle follow_call(Watched& watched, uint32_t slot, const AnyEvent& event) {
       // Version 4 has no event for the call itself, and does not tell a graph's apart.
       const CollectiveEvent& task = event.collective;
       constexpr bool kEnters = std::is_same_v<AnyEvent, Event4>;
-      return launch_call(watched, task, kEnters ? watched.enter_collective(task.function, task.type, task.count) : static_cast<uint32_t>(parent.request));
+      return launch_call(watched, task,
+                         kEnters ? watched.enter_collective(task.function, task.type, task.count)
+                                 : static_cast<uint32_t>(parent.request));
     }
     case kTransfer:
       watched.enter_transfer(event.transfer.function, event.transfer.type, event.transfer.count, event.transfer.peer);
       return launch_call(watched, event.transfer, 0);
     case kKernelChannel:
       if (parent.link == 0) return {};
-      return {kCall, slot, 0, watched.kernels().start_channel(parent.link - 1, event.kernel.channel, event.kernel.stamp)};
+      return {kCall, slot, 0,
+              watched.kernels().start_channel(parent.link - 1, event.kernel.channel, event.kernel.stamp)};
     default: return {};
   }
 }
@@ -130,7 +134,8 @@ template <class AnyEvent>
 }
 
 [[gnu::noinline]] void stop_channel(Handle handle, uint64_t stamp) {
-  if (Watched* const watched = watched_in(handle.slot)) watched->kernels().stop_channel(handle.request, stamp, now_ns());
+  if (Watched* const watched = watched_in(handle.slot))
+    watched->kernels().stop_channel(handle.request, stamp, now_ns());
 }
 
 template <class AnyEvent>
@@ -167,7 +172,8 @@ Code stop_event(void* opaque) {
   return {};
 }
 
-Code init_any(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log, int release) {
+Code init_any(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log,
+              int release) {
   const int version = nccl::unguarded_version(log);
   nccl::guard_pat_by_environment(version);
   if (ranks == 1) nccl::warn_of_one_rank_fault(version);

@@ -30,8 +30,10 @@ bool precedes(uint32_t request, uint32_t other) {
 
 }  // namespace
 
-Watched::Watched(Identity identity, GpuClock& clock) : identity_(std::move(identity)), by_index_(index_of(identity_.ranks, false)),
- kernels_({.communicator = identity_.hash, .rank = identity_.rank, .ranks = identity_.ranks}, clock) {
+Watched::Watched(Identity identity, GpuClock& clock)
+    : identity_(std::move(identity)),
+      by_index_(index_of(identity_.ranks, false)),
+      kernels_({.communicator = identity_.hash, .rank = identity_.rank, .ranks = identity_.ranks}, clock) {
   std::array<char, 17> hash{};
   std::snprintf(hash.data(), hash.size(), "%016" PRIx64, identity_.hash);
   calls_->open(std::string(kIdPrefix) + hash.data(), identity_.name, identity_.rank, identity_.ranks);
@@ -56,7 +58,8 @@ void Watched::enter_transfer(const char* function, const char* type, uint64_t co
 
 uint32_t Watched::launch(const char* function, const char* type, uint64_t count, int channels) {
   const Collective collective = named(kFunctionNames, function, Collective::SendRecv);
-  const bool has_blocks = collective == Collective::AllGather || collective == Collective::ReduceScatter || collective == Collective::AllToAll;
+  const bool has_blocks = collective == Collective::AllGather || collective == Collective::ReduceScatter ||
+                          collective == Collective::AllToAll;
   const uint64_t bytes = count * size_of(named(kTypeNames, type, DataType::Uint8)) * (has_blocks ? identity_.ranks : 1);
   return kernels_.launch(collective, bytes, channels, now_ns());
 }

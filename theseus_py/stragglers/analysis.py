@@ -85,7 +85,8 @@ class Analysis:
             self._add(calls)
         self._seconds += seconds
         self._steps += bool(len(rows)) if steps is None else steps
-        if self._steps > 0.9:
+        # A step's rows may come a round after the step is counted.
+        if self._steps > (0.9 if self._members.pace.any() or not len(self._members) else 1.9):
             self._judge()
             self.findings = [*self._late_ranks(), *self._uneven_work(), *self._long_stage()]
             self._steps = self._seconds = 0.0
@@ -160,11 +161,13 @@ class Analysis:
         slowness, busy, excess = 1 - members.pace[at], members.work[at] / span, members.excess[at] / span
         # The best span understates a noisy rank's slowness a little, and the sum overstates it much under overlap.
         cost = np.where(excess < 2 * slowness * busy, excess, slowness * busy)
-        is_slow = (slowness >= np.maximum(_LEAST_SLOWNESS, _ABOVE_NOISE * groups.noise[group])) & (cost >= _LEAST_COST)
+        noise = np.maximum(groups.noise[group], members.noise[at])
+        is_slow = (slowness >= np.maximum(_LEAST_SLOWNESS, _ABOVE_NOISE * noise)) & (cost >= _LEAST_COST)
         blame = members.blamed[at] / span
         members.blame[at] += _NEWEST / 2 * (blame - members.blame[at])
         changes = np.minimum(abs(slowness - members.slowness[at]), _MOST_NOISE)
         members.slowness[at] = slowness
+        members.noise[at] += _NEWEST * (changes - members.noise[at])
         members.sure += 1
 
         few = np.flatnonzero(is_slow | (members.score[at] > 0))
@@ -204,7 +207,9 @@ class Analysis:
                 continue
             group = members.communicator[index]
             waits = (round(float(1 - each[index]), 2) for each in (members.busy, members.usual))
-            late = Late(*who, groups.name(group), int(index - groups.first[group]), float(members.seconds[index]), *waits)
+            late = Late(
+                *who, groups.name(group), int(index - groups.first[group]), float(members.seconds[index]), *waits
+            )
             self.late.append(late)
             found[who] = wording.late_rank(late, float(members.cost[index]), is_fault=bool(is_fault[place]))
         return list(found.values())

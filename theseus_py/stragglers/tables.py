@@ -34,6 +34,7 @@ class Members(_Table):
         self.pace = _column()  # the highest ratio of its peers' work to its own in a long span; 0: there was none
         # Over the last windows.
         self.slowness = _column()  # one less the last pace
+        self.noise = _column()  # by how much that changes from window to window
         self.score, self.streak, self.sure = _column(int), _column(int), _column(int)
         self.is_named = _column(bool)
         self.cost, self.busy, self.usual, self.blame = _column(), _column(), _column(), _column()  # shares of the time
@@ -48,7 +49,7 @@ class Communicators(_Table):
         self.first = _column(int)  # its row of rank 0 among the members
         self.longest, self.longest_before = _column(), _column()  # usual work in a span, of this window and the last
         self.idle = _column(int)  # windows without a row
-        self.noise = _column()  # by how much its ranks' slowness changes from window to window
+        self.noise = _column()  # the mean of its ranks'
         self.score, self.is_named = _column(int), _column(bool)
         self.traffic: Array = np.zeros((0, max(COLLECTIVES) + 1, 3))  # by collective: calls, bytes and seconds
 

@@ -37,7 +37,8 @@ uint64_t label_of(const CommId& id) {
 
 [[gnu::noinline]] void time_request(const Team& team, const Request& request, uint64_t begun_ns) {
   if (team.ranks == 1) return;
-  add_call_time({label_of(team.id), begun_ns, now_ns(), request.bytes(), request.signature().request, team.rank, team.ranks, request.signature().collective});
+  add_call_time({label_of(team.id), begun_ns, now_ns(), request.bytes(), request.signature().request, team.rank,
+                 team.ranks, request.signature().collective});
 }
 
 // What only communicators inside one host have.
@@ -308,7 +309,8 @@ class HostEngine final : public PlanEngine {
     if (state != Advance::Done || parts_.team.uses_network()) {
       if (const Status status = complete_flat(running, request); !status.ok()) return fail(request, status);
     }
-    if (begun_ns != 0) [[unlikely]] time_request(parts_.team, request, begun_ns);
+    if (begun_ns != 0) [[unlikely]]
+      time_request(parts_.team, request, begun_ns);
     finish_request(parts_, request);
     return {};
   }

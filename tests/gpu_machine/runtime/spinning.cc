@@ -76,7 +76,8 @@ int nanosleep(const timespec* time, timespec* left) {
   static const auto next = gpu_machine::next_definition(nanosleep, "nanosleep");
   constexpr timespec kParked{0, 5'000'000};
   const bool polls = time->tv_sec == 0 && time->tv_nsec > 1'000 && time->tv_nsec <= 16'000 &&
-      gpu_machine::is_code_of_nccl(__builtin_return_address(0)) && gpu_machine::yield_microseconds() != 0;
+                     gpu_machine::is_code_of_nccl(__builtin_return_address(0)) &&
+                     gpu_machine::yield_microseconds() != 0;
   return next(polls ? &kParked : time, left);
 }
 

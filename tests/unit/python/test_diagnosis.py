@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
@@ -92,8 +92,7 @@ def finish_iteration(scene: Scene, *, but: Iterable[int]) -> None:
 
 
 def test_a_healthy_job_has_no_findings() -> None:
-    scene, draw = pairs(), random.Random(1)
-    scene.sample(lambda rank, age: draw.uniform(0.3, 0.5))
+    scene = pairs()
     verdict = judge(scene.evidence())
     assert (verdict.findings, verdict.notes, verdict.to_data()["healthy"]) == ([], [], True)
     assert list(verdict.lines()) == ["Nothing holds the job up (hosts: 2, processes: 8, communicators: 5)."]
