@@ -22,7 +22,7 @@ struct TimedCall {
   int32_t rank = 0;
   int32_t ranks = 0;
   Collective collective = Collective::SendRecv;
-  // No call, but a notice that calls around `end_ns` are missing. With a communicator, they are its own and follow.
+  // No call, but a notice that calls around `end_ns` are missing.
   bool is_missing = false;
   uint16_t unused = 0;
 };

@@ -7,9 +7,10 @@
 namespace theseus::profiler {
 namespace {
 
-// Earlier releases follow kernels in the proxy thread. That thread then spins for communicators inside a host too, can
-// overflow in a large all-to-all, and waits for ever for a stamp if only some calls of a graph take one.
-constexpr int kFirstWithProfilerThread = 23100;
+// Up to 2.30, the proxy thread follows the kernels. It then spins for communicators inside a host too, can overflow in
+// a large all-to-all, and waits for ever if only some calls of a graph take a stamp. 2.31 gives each call after a
+// Broadcast the stamps of an earlier one. This is the first release that was seen to be right.
+constexpr int kFirstWithSoundStamps = 23207;
 // At an assumed 2.5 us for a launch's events, 2,000 launches a second take 0.5 % of the time.
 constexpr uint64_t kMostLaunches = 20'000;
 constexpr uint64_t kLaunchesNs = 10'000'000'000;
@@ -25,7 +26,7 @@ EventMask& EventMask::instance() {
 
 void EventMask::add(int* mask, int version) {
   const std::lock_guard lock(mutex_);
-  if (version < kFirstWithProfilerThread) times_kernels_ = false;
+  if (version < kFirstWithSoundStamps) times_kernels_ = false;
   masks_.insert(mask);
   publish();
 }
@@ -55,6 +56,12 @@ void EventMask::count_launch(uint64_t now) {
   const std::lock_guard lock(mutex_);
   const uint64_t before = std::exchange(counted_at_, now);
   if (before != 0 && now < before + kLaunchesNs) times_kernels_ = false;
+  publish();
+}
+
+void EventMask::stop_timing() {
+  const std::lock_guard lock(mutex_);
+  times_kernels_ = false;
   publish();
 }
 

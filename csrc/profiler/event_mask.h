@@ -24,6 +24,7 @@ class EventMask {
   // The program captures a call of a communicator with so many hosts.
   void capture(int hosts);
   void count_launch(uint64_t now);
+  void stop_timing();
   // Once off, kernel events stay off: NCCL's counts on the CPU and on the GPU no longer agree.
   bool times_kernels() const { return times_kernels_.load(std::memory_order_relaxed); }
 

@@ -6,6 +6,7 @@
 
 #include <bit>
 #include <type_traits>
+#include <utility>
 
 #include "drivers/nccl/one_rank_guard.h"
 #include "drivers/nccl/pat_guard.h"
@@ -31,12 +32,13 @@ enum Role : uint8_t { kCall, kOperation, kRelayed, kStep };
 struct Handle {
   uint64_t role : 2;
   uint64_t slot : 12;
-  uint64_t link : 18;     // of a call: its ticket plus 1, if it is timed
-  uint64_t request : 32;  // of a call's channel: its number
+  uint64_t link : 18;  // of a call and its channels: its ticket plus 1, if it is timed
+  uint64_t request : 32;
 };
 static_assert(kSlots == 1 << 12 && 2 * kMostRanks == 1 << 18 && KernelTimes::kTickets < 1 << 18);
 
 std::atomic<int> own_pid{0};
+thread_local int root_in_group = -1;  // of the last Broadcast
 
 Watched* watched_in(uint32_t slot) { return watched_by_slot[slot].load(std::memory_order_acquire); }
 
@@ -80,8 +82,11 @@ void* start_step(void* parent) {
 
 // A call in a graph is no request: NCCL may report its launches only on some ranks.
 Handle enter_call(Watched& watched, const CollectiveCallEvent& call) {
-  if (call.function != nullptr && std::string_view(call.function) == "Broadcast")
-    watched.kernels().enter_broadcast(call.captured);
+  if (call.function != nullptr && std::string_view(call.function) == "Broadcast") {
+    // NCCL fuses the Broadcasts of several roots into work that it may count only on the GPU.
+    const int before = std::exchange(root_in_group, call.root);
+    if (before >= 0 && before != call.root) EventMask::instance().stop_timing();
+  }
   if (call.captured) EventMask::instance().capture(watched.identity().hosts);
   return {kCall, 0, 0, call.captured ? 0 : watched.enter_collective(call.function, call.type, call.count)};
 }
@@ -100,7 +105,7 @@ Handle follow_call(Watched& watched, uint32_t slot, const AnyEvent& event) {
   switch (static_cast<uint64_t>(event.kind)) {
     case kGroupCall:
       if (event.group.captured) EventMask::instance().capture(watched.identity().hosts);
-      watched.kernels().begin_group();
+      root_in_group = -1;
       return {};
     case kCollectiveCall: return enter_call(watched, event.call);
     case kGroup:
@@ -120,8 +125,8 @@ Handle follow_call(Watched& watched, uint32_t slot, const AnyEvent& event) {
       return launch_call(watched, event.transfer, 0);
     case kKernelChannel:
       if (parent.link == 0) return {};
-      return {kCall, slot, 0,
-              watched.kernels().start_channel(parent.link - 1, event.kernel.channel, event.kernel.stamp)};
+      watched.kernels().start_channel(parent.link - 1, event.kernel.stamp);
+      return {kCall, slot, parent.link, 0};
     default: return {};
   }
 }
@@ -135,7 +140,7 @@ template <class AnyEvent>
 
 [[gnu::noinline]] void stop_channel(Handle handle, uint64_t stamp) {
   if (Watched* const watched = watched_in(handle.slot))
-    watched->kernels().stop_channel(handle.request, stamp, now_ns());
+    watched->kernels().stop_channel(handle.link - 1, stamp, now_ns());
 }
 
 template <class AnyEvent>

@@ -61,7 +61,7 @@ uint32_t Watched::launch(const char* function, const char* type, uint64_t count,
   const bool has_blocks = collective == Collective::AllGather || collective == Collective::ReduceScatter ||
                           collective == Collective::AllToAll;
   const uint64_t bytes = count * size_of(named(kTypeNames, type, DataType::Uint8)) * (has_blocks ? identity_.ranks : 1);
-  return kernels_.launch(collective, bytes, channels, now_ns());
+  return kernels_.launch(collective, bytes, channels);
 }
 
 Link* Watched::add_link(uint32_t index) {

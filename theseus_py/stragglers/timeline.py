@@ -74,7 +74,7 @@ class Timeline:
         self._ends: Array = np.zeros(1, np.int64)
         self._before: Array = np.zeros(1, np.int64)
         self._last: dict[int, tuple[int, int, int]] = {}  # by communicator: a number, its end, and the time in calls
-        self._missing: dict[int, int] = {}  # the last notice, by communicator
+        self._partial_until = 0
         self._staged = 0, 0  # the end of the last row of a pipeline, and the time in calls
 
     @property
@@ -85,14 +85,14 @@ class Timeline:
     def rows(self, calls: Array, main: str, rank: int, ranks: int, stage: int) -> bytes:
         """Takes in the next calls. The process has `rank` in its largest communicator, `main`."""
         notices = calls["is_missing"] != 0
-        self._missing.update(calls[notices][["communicator", "end"]].tolist())
+        if notices.any():
+            self._partial_until = int(calls["end"][notices].max()) + _MISSING_NS
         calls = calls[~notices]
         if not len(calls):
             return b""
         self._add(calls)
-        for table in (self._last, self._missing):
-            while len(table) > _MOST_COMMUNICATORS:
-                del table[next(iter(table))]
+        while len(self._last) > _MOST_COMMUNICATORS:
+            del self._last[next(iter(self._last))]
         rate = min(max(_JOB_ROWS / ranks, _FEWEST_ROWS), _MOST_ROWS)
         calls = calls[_IS_MATCHED[calls["collective"]]]
         parts = [self._spans(calls[calls["communicator"] == each], rate) for each in np.unique(calls["communicator"])]
@@ -118,9 +118,6 @@ class Timeline:
         waited: Array = self._before[index] + np.maximum(np.minimum(times, self._ends[index]) - self._begins[index], 0)
         return waited
 
-    def _partial_until(self, communicator: int) -> int:
-        return max((at + _MISSING_NS for other, at in self._missing.items() if other != communicator), default=0)
-
     def _spans(self, calls: Array, rate: float) -> Array:
         """Returns a sample of one communicator's rows, in which all ranks choose about the same calls."""
         communicator = int(calls["communicator"][0])
@@ -139,7 +136,7 @@ class Timeline:
         rows["span"] = spans / 1e9
         rows["work"] = np.maximum(spans - waited[1:] + waited[:-1], 0) / 1e9
         rows["duration"] = np.minimum(ends[1:] - calls["begin"], spans) / 1e9  # the calls of a group share their time
-        rows["is_partial"] = ends[:-1] < self._partial_until(communicator)
+        rows["is_partial"] = ends[:-1] < self._partial_until
         rows["chance"] = np.minimum(np.maximum(rows["span"] * rate, (rate - _FEWEST_ROWS) / len(rows)), 1)
         return rows[(rows["call"] < rows["chance"] * 2.0**64) & (ends[:-1] > 0)]
 
@@ -149,5 +146,5 @@ class Timeline:
         row["communicator"], row["rank"], row["ranks"], row["chance"] = zlib.crc32(main.encode()) << 32, rank, ranks, 1
         row["span"] = (self._ends[-1] - begin) / 1e9
         row["work"] = np.maximum(row["span"] - (self.waited - waited) / 1e9, 0)
-        row["is_partial"] = begin < self._partial_until(-1)
+        row["is_partial"] = begin < self._partial_until
         return row

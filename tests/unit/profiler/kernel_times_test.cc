@@ -13,12 +13,12 @@ class KernelStamps : public testing::Test {
   static constexpr uint64_t kGpuAhead = 1'000'000'000'000;
 
   uint32_t launch(Collective collective, uint64_t bytes, int channels) {
-    times_.begin_group();
     times_.begin_launch();
-    return times_.launch(collective, bytes, channels, 1);
+    return times_.launch(collective, bytes, channels);
   }
-  void stamp(uint32_t ticket, int channel, uint64_t begin, uint64_t end) {
-    times_.stop_channel(times_.start_channel(ticket, channel, kGpuAhead + begin), kGpuAhead + end, end);
+  void stamp(uint32_t ticket, uint64_t begin, uint64_t end) {
+    times_.start_channel(ticket, kGpuAhead + begin);
+    times_.stop_channel(ticket, kGpuAhead + end, end);
   }
   std::string ended() {
     std::vector<TimedCall> calls;
@@ -26,7 +26,7 @@ class KernelStamps : public testing::Test {
     std::ostringstream text;
     for (const TimedCall& call : calls) {
       if (!call.is_missing) text << call.bytes << ":" << call.begin_ns << "-" << call.end_ns << " ";
-      if (call.is_missing) text << (call.communicator == 0 ? "missing " : "delayed ");
+      if (call.is_missing) text << "missing ";
     }
     return text.str();
   }
@@ -37,29 +37,23 @@ class KernelStamps : public testing::Test {
 
 TEST_F(KernelStamps, ACallLastsUntilItsLastChannelEnds) {
   const uint32_t call = launch(Collective::AllReduce, 8, 2);
-  stamp(call, 0, 11, 20);
+  stamp(call, 11, 20);
   EXPECT_EQ(ended(), "");
-  stamp(call, 1, 10, 50);
+  stamp(call, 10, 50);
   EXPECT_EQ(ended(), "8:10-50 ");
 }
 
-TEST_F(KernelStamps, AnUntimedBroadcastShiftsOnlyItsOwnChannels) {
-  times_.enter_broadcast(false);
-  stamp(launch(Collective::AllReduce, 8, 2), 1, 11, 30);
-  const uint32_t second = launch(Collective::AllReduce, 16, 2);
-  stamp(second, 0, 10, 20);
-  stamp(second, 1, 41, 60);
-  EXPECT_EQ(ended(), "8:10-30 missing delayed ");
-  stamp(launch(Collective::AllReduce, 32, 2), 0, 40, 50);
-  EXPECT_EQ(ended(), "16:40-60 delayed ");
+TEST_F(KernelStamps, ACallWithoutStampsDoesNotHoldUpTheOthersForEver) {
+  launch(Collective::AllReduce, 8, 1);
+  for (int call = 0; call < 64; ++call) stamp(launch(Collective::AllReduce, 16, 1), 10, 20);
+  EXPECT_TRUE(ended().ends_with("16:10-20 missing "));
 }
 
-TEST_F(KernelStamps, TransfersThatShareAChannelMayHideAWait) {
-  const uint32_t send = launch(Collective::SendRecv, 8, 1);
-  const uint32_t receive = times_.launch(Collective::SendRecv, 8, 1, 1);
-  stamp(send, 0, 10, 20);
-  stamp(receive, 0, 10, 20);
-  EXPECT_EQ(ended(), "8:10-20 missing ");
+TEST_F(KernelStamps, TheTransfersOfAKernelAreOneCall) {
+  stamp(launch(Collective::SendRecv, 8, 1), 10, 20);
+  stamp(times_.launch(Collective::SendRecv, 8, 1), 11, 30);
+  stamp(launch(Collective::SendRecv, 16, 1), 40, 50);
+  EXPECT_EQ(ended(), "8:10-30 16:40-50 ");
 }
 
 TEST(EventMask, StepsRestOnlyAfterASampleAndNeverWithGraphs) {
@@ -85,10 +79,10 @@ TEST(EventMask, KernelsAreNotTimedWhereThatCouldHarm) {
     for (uint64_t launch = 1; launch < 50'000; ++launch) events.count_launch(launch * ns_between_launches);
     return (mask & kKernelChannel) != 0;
   };
-  EXPECT_TRUE(times(23102, 2, 1'000'000));
-  EXPECT_FALSE(times(23007, 2, 1'000'000));
-  EXPECT_FALSE(times(23102, 1, 1'000'000));
-  EXPECT_FALSE(times(23102, 2, 100'000));
+  EXPECT_TRUE(times(23207, 2, 1'000'000));
+  EXPECT_FALSE(times(23102, 2, 1'000'000));
+  EXPECT_FALSE(times(23207, 1, 1'000'000));
+  EXPECT_FALSE(times(23207, 2, 100'000));
 }
 
 }  // namespace
