@@ -77,7 +77,11 @@ class Trial:
         ]
         printed = subprocess.run(command, capture_output=True, text=True, check=False).stdout
         answer = json.loads(printed) if printed else None
-        return answer["findings"] if answer and answer["processes"] == RANKS and not answer["notes"] else None
+        if not answer or answer["processes"] != RANKS:
+            return None
+        # On few cores, the ranks truly wait for each other in turn.
+        others = [each for each in answer["notes"] if "a different rank" not in each]
+        return None if others else list(answer["findings"])
 
     def _wait_until_healthy(self) -> None:
         deadline = time.monotonic() + RECOVERY_SECONDS

@@ -89,7 +89,8 @@ def _notes(evidence: Evidence, job: Job) -> Iterator[str]:
         yield f"{unlisted} ranks were not examined, because their processes have too many communicators."
     for cause in (each for each in evidence.causes if cause_finding(each) is None):
         yield f"{cause_text(cause)}.{' Probes are under way.' if cause.open else ''}"
-    for each in evidence.listed:
+    late = {("late", (each.rank,)) for host in evidence.hosts for each in host.late}  # findings already
+    for each in (each for each in evidence.listed if (each.kind, each.ranks) not in late):
         if each.kind in VERDICT_KINDS:
             yield f"the first failure: {each.text}."
         elif each.severity == "note" and each.kind not in WAIT_KINDS:
