@@ -21,7 +21,7 @@ from theseus_py.stragglers.analysis import Analysis
 from theseus_py.stragglers.timeline import ROW
 
 RANKS, STEPS = 16384, 30
-AUTHORS_CAUSES = {
+AUTHORS_CAUSES: dict[str, set[tuple[str, tuple[int, ...]]]] = {
     "AR": {("late", (0,))},
     "SE": {("uneven_work", ()), ("long_stage", tuple(range(32, 40)))},
     "ST": {("long_stage", (6, 7))},

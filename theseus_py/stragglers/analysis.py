@@ -175,7 +175,10 @@ class Analysis:
 
         seen = np.flatnonzero(np.bincount(group))
         groups.noise[seen] += _NEWEST * (np.bincount(group, changes)[seen] / groups.ranks[seen] - groups.noise[seen])
-        is_uneven = np.bincount(group, blame * ~members.is_named[at])[seen] >= _NOTABLE_COST
+        # What a named rank has cost must not come back as a note once it has recovered.
+        is_told = members.is_named[at] | (members.streak[at] >= _GROSS_WINDOWS)
+        members.blame[at[is_told]] = 0
+        is_uneven = np.bincount(group, blame * ~is_told)[seen] >= _NOTABLE_COST
         groups.score[seen], groups.is_named[seen] = _scored(groups.score[seen], groups.is_named[seen], is_uneven)
         groups.longest_before = np.where(groups.idle == 0, groups.longest, groups.longest_before)
         groups.idle += 1
