@@ -39,15 +39,17 @@ void EventMask::remove(int* mask) {
 void EventMask::begin_period(bool wants_steps, int sampled) {
   const std::lock_guard lock(mutex_);
   wants_steps_ = wants_steps;
+  if (capturing_ > 0) --capturing_;
   resting_ = resting_ > 0 ? resting_ - 1 : sampled >= kStepsInSample ? kRestingPeriods : 0;
   publish();
 }
 
-// Kernel events put a host function before each kernel of a graph. Between hosts, the proxy needs one anyway.
-void EventMask::capture(int hosts) {
+// Kernel events would put a host function before each kernel of a graph. And if they were turned off later, NCCL would
+// wait for ever for stamps of the replays.
+void EventMask::capture() {
   const std::lock_guard lock(mutex_);
-  has_graphs_ = true;
-  if (hosts == 1) times_kernels_ = false;
+  capturing_ = kRestingPeriods;
+  times_kernels_ = false;
   publish();
 }
 
@@ -66,7 +68,7 @@ void EventMask::stop_timing() {
 }
 
 void EventMask::publish() {
-  const bool has_steps = wants_steps_ && (has_graphs_ || resting_ == 0);
+  const bool has_steps = wants_steps_ && (capturing_ > 0 || resting_ == 0);
   const int events = kProxyOperation | (has_steps ? kProxyStep : 0) | (times_kernels_ ? kKernelChannel : 0);
   for (int* const mask : masks_) {
     if (const std::atomic_ref shared(*mask); shared != events) shared = events;

@@ -21,8 +21,8 @@ class EventMask {
   // Steps cost too much to follow them all, so their events rest for some periods after one with a sample. They then
   // stay on until the next sample, however long the calls take to run. `sampled`: the steps of the last period.
   void begin_period(bool wants_steps, int sampled);
-  // The program captures a call of a communicator with so many hosts.
-  void capture(int hosts);
+  // The program captures a call, whose replays keep the mask.
+  void capture();
   void count_launch(uint64_t now);
   void stop_timing();
   // Once off, kernel events stay off: NCCL's counts on the CPU and on the GPU no longer agree.
@@ -35,8 +35,8 @@ class EventMask {
   std::multiset<int*> masks_;
   std::atomic<bool> times_kernels_{true};
   bool wants_steps_ = false;
-  bool has_graphs_ = false;
-  int resting_ = 0;  // periods
+  int capturing_ = 0;  // periods
+  int resting_ = 0;    // periods
   std::atomic<uint64_t> launches_{0};
   uint64_t counted_at_ = 0;
 };

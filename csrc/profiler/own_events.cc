@@ -87,7 +87,7 @@ Handle enter_call(Watched& watched, const CollectiveCallEvent& call) {
     const int before = std::exchange(root_in_group, call.root);
     if (before >= 0 && before != call.root) EventMask::instance().stop_timing();
   }
-  if (call.captured) EventMask::instance().capture(watched.identity().hosts);
+  if (call.captured) EventMask::instance().capture();
   return {kCall, 0, 0, call.captured ? 0 : watched.enter_collective(call.function, call.type, call.count)};
 }
 
@@ -104,7 +104,7 @@ Handle follow_call(Watched& watched, uint32_t slot, const AnyEvent& event) {
   const auto parent = std::bit_cast<Handle>(event.parent);
   switch (static_cast<uint64_t>(event.kind)) {
     case kGroupCall:
-      if (event.group.captured) EventMask::instance().capture(watched.identity().hosts);
+      if (event.group.captured) EventMask::instance().capture();
       root_in_group = -1;
       return {};
     case kCollectiveCall: return enter_call(watched, event.call);

@@ -56,7 +56,7 @@ TEST_F(KernelStamps, TheTransfersOfAKernelAreOneCall) {
   EXPECT_EQ(ended(), "8:10-30 16:40-50 ");
 }
 
-TEST(EventMask, StepsRestOnlyAfterASampleAndNeverWithGraphs) {
+TEST(EventMask, StepsRestOnlyAfterASampleAndNeverInACapture) {
   EventMask events;
   int mask = 0;
   events.add(&mask, 23207);
@@ -66,23 +66,25 @@ TEST(EventMask, StepsRestOnlyAfterASampleAndNeverWithGraphs) {
   }
   events.begin_period(true, 100);
   EXPECT_FALSE(mask & kProxyStep);
-  events.capture(2);
-  EXPECT_EQ(mask, kProxyOperation | kProxyStep | kKernelChannel);
+  events.capture();
+  EXPECT_EQ(mask, kProxyOperation | kProxyStep);
+  for (int period = 0; period < 4; ++period) events.begin_period(true, 100);
+  EXPECT_EQ(mask, kProxyOperation);
 }
 
 TEST(EventMask, KernelsAreNotTimedWhereThatCouldHarm) {
-  const auto times = [](int version, int hosts, uint64_t ns_between_launches) {
+  const auto times = [](int version, bool captures, uint64_t ns_between_launches) {
     EventMask events;
     int mask = 0;
     events.add(&mask, version);
-    events.capture(hosts);
+    if (captures) events.capture();
     for (uint64_t launch = 1; launch < 50'000; ++launch) events.count_launch(launch * ns_between_launches);
     return (mask & kKernelChannel) != 0;
   };
-  EXPECT_TRUE(times(23207, 2, 1'000'000));
-  EXPECT_FALSE(times(23102, 2, 1'000'000));
-  EXPECT_FALSE(times(23207, 1, 1'000'000));
-  EXPECT_FALSE(times(23207, 2, 100'000));
+  EXPECT_TRUE(times(23207, false, 1'000'000));
+  EXPECT_FALSE(times(23102, false, 1'000'000));
+  EXPECT_FALSE(times(23207, true, 1'000'000));
+  EXPECT_FALSE(times(23207, false, 100'000));
 }
 
 }  // namespace
