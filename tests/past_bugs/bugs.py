@@ -63,8 +63,8 @@ BUGS = (
     Bug(
         "the NICs' speed is learned from one slow ring of two",
         "theseus_py/healing/capacity.py",
-        "len(telling) <= self._used()",
-        "len(telling) < self._used()",
+        "2 * nics > self._used()",
+        "2 * nics >= self._used()",
         "unit/python/test_healing_capacity.py",
         "test_a_ring_that_is_slow_from_the_start_does_not_become_the_norm",
     ),

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 # A NIC counts as saturated from this load on. The rest is headers, other traffic and window boundaries.
 FULL = 0.85
-# A flow is evidence about its NICs if it was backlogged for this fraction of the window.
+# A flow is evidence about its NICs if it was backlogged for this fraction of the window, or of its bursts.
 BUSY = 0.5
 # TCP is not perfectly fair: at a saturated NIC, a flow may get this fraction of another's rate without a fault.
 FAIR = 0.35
@@ -181,16 +181,18 @@ def blame(
     full: float,
     whole: NDArray[np.bool_],
     culprits: Culprits | None = None,
+    length: float = 1.0,
 ) -> Window:
     """Blames NICs for the flows that their senders could not explain.
 
     `sent` has the `totals` of all that each NIC sent. `whole` marks the NICs of which `flows` has all incoming flows.
+    `length` is the longest that a NIC can have been busy, in the unit of the backlogs.
     """
     rails, limit = capacity.shape[1], full * capacity.ravel()
     received = totals(flows.dst, flows.goodput, flows.backlogged, capacity.size)
     moved, together, longest = np.stack((sent, received), axis=1).reshape(3, 2, *capacity.shape)
     speed = np.divide(moved, capacity, out=np.ones_like(moved), where=capacity > 0)
-    at_least = np.divide(speed, np.minimum(together, 1.0), out=np.zeros_like(speed), where=together > 0)
+    at_least = np.divide(speed, np.minimum(together, length), out=np.zeros_like(speed), where=together > 0)
     at_most = np.divide(speed, longest, out=np.zeros_like(speed), where=longest > 0)
     avoided_ends = np.concatenate((flows.src[flows.avoided], flows.dst[flows.avoided]))
     avoided = frozenset(divmod(nic, rails) for nic in set(avoided_ends.tolist()))

@@ -13,10 +13,8 @@ from theseus_py.healing.blame import Vector
 
 # The backlog fraction from which a NIC is a reference for the current speed of the others (usually with all peers at
 # once), and the fraction from which it measures the capacity.
-_MIN_BACKLOG = 0.05
+MIN_BACKLOG = 0.05
 _FULL_TIME = 0.8
-# The quantile of the reference NICs to use. More than half may be slowed by sending to a slow NIC.
-_REFERENCE_QUANTILE = 0.75
 # Two NICs that send to each other are both slow if one is, so they are no reference.
 _MIN_REFERENCES = 3
 # A NIC counts as unused after this many windows without a backlog. Where ranks have their own NICs, many may be.
@@ -64,16 +62,19 @@ class Capacity:
         """Whether the usual speed is known, and not only the current one."""
         return self.is_given or len(self._samples) >= _FEW_LOOKS
 
-    def learn(self, sent: Vector, is_usual: bool) -> None:
+    def learn(self, sent: Vector, is_usual: bool, is_fast: bool = False) -> None:
         """Takes in the `blame.totals` of the shortest span. Call it once per window.
 
         While a NIC is slow, the job is not `is_usual`: the others may wait for it, and only raise a known speed.
+        `is_fast`: the span has fast bursts (bursts.py), which need not fill it.
         """
         self._windows += 1
         self._used_until[sent[2] > 0] = self._windows + _UNUSED_WINDOWS
         if self.is_given or self._windows % _USUAL_WINDOWS:
             return
-        if (part := self._typical(sent, _FULL_TIME, 0.5, 1)) <= 0:
+        # A NIC's busy time lies between its longest backlog and the sum of all. It is known where these are close.
+        speeds = self._speeds(sent, _FULL_TIME * (np.minimum(sent[1], 1.0) if is_fast else 1.0))
+        if not self.are_most(len(speeds), 1) or (part := _quantile(speeds, 0.5)) <= 0:
             return
         self._recent.append(part)
         if is_usual or not self.is_known:
@@ -82,13 +83,14 @@ class Capacity:
             self._samples = deque(self._recent, maxlen=_LOOKS_KEPT)
         self._part = statistics.median(self._samples)
 
-    def expected(self, sent: Vector) -> NDArray[np.float64]:
+    def expected(self, sent: Vector, is_fast: bool) -> NDArray[np.float64]:
         """Returns the bytes per second that a healthy NIC would have reached in a span; 0 if unknown.
 
         It is at most the usual speed, and at most what the faster NICs reached in the same span, because a lack of CPU
         time slows all NICs.
         """
-        now = self._typical(sent, _MIN_BACKLOG, _REFERENCE_QUANTILE, _MIN_REFERENCES)
+        speeds = self._speeds(sent, 0.0 if is_fast else MIN_BACKLOG)
+        now = upper_quartile(speeds) if self.are_most(len(speeds)) else 0.0
         return (min(now, self._part) or now or self._part) * self._unit
 
     def is_evenly_slow(self, sent: Vector) -> bool | None:
@@ -96,7 +98,7 @@ class Capacity:
 
         A single slow NIC can hold back all others, but only it is then backlogged with all its peers.
         """
-        telling = np.flatnonzero(sent[2] >= _MIN_BACKLOG)
+        telling = np.flatnonzero(sent[2] >= MIN_BACKLOG)
         if not self.is_known or len(telling) < _MIN_REFERENCES:
             return None
         moved, summed, longest = sent[:, telling]
@@ -106,15 +108,25 @@ class Capacity:
         is_even = len(telling) >= self._used() and all(each.min() >= _EVEN * each.max() for each in (speeds, summed))
         return is_even or None
 
+    def are_most(self, nics: int, fewest: int = _MIN_REFERENCES) -> bool:
+        """Half of the NICs are not enough: one slow NIC or rank may hold back just these, while the others wait."""
+        return nics >= fewest and 2 * nics > self._used()
+
     def _used(self) -> int:
         return int(np.count_nonzero(self._used_until > self._windows))
 
-    def _typical(self, sent: Vector, backlog: float, quantile: float, fewest: int) -> float:
+    def _speeds(self, sent: Vector, backlog: float | Vector) -> Vector:
         moved, _, longest = sent
-        telling = np.flatnonzero(longest >= backlog)
-        # Half of the NICs are not enough: one slow NIC or rank may hold back just these, while the others wait.
-        if len(telling) < fewest or 2 * len(telling) <= self._used():
-            return 0.0
-        speeds = moved[telling] / self._unit.ravel()[telling] / longest[telling]
-        place = math.ceil(quantile * (len(speeds) - 1))
-        return float(np.partition(speeds, place)[place])
+        telling = np.flatnonzero((longest >= backlog) & (longest > 0))
+        speeds: Vector = moved[telling] / self._unit.ravel()[telling] / longest[telling]
+        return speeds
+
+
+def upper_quartile(speeds: Vector) -> float:
+    """Returns the speed of a healthy NIC. More than half may be slowed by sending to a slow one."""
+    return _quantile(speeds, 0.75)
+
+
+def _quantile(values: Vector, part: float) -> float:
+    place = math.ceil(part * (len(values) - 1))
+    return float(np.partition(values, place)[place])

@@ -3,7 +3,8 @@
 Plans avoid a NIC as soon as it is the likely cause, because waiting costs more than a mistake. It is *named* only when
 the other causes are ruled out, all in one direction: it is slow with its whole panel of partners, so that it is not the
 network; they are fast with others, so that it is not they; and probes are slow too, or the host's other NICs are fast,
-so that it is not a rank.
+so that it is not a rank. A ring gives a NIC only one partner in each direction, so where probes cannot fill it, there is
+a second proof: it alone has become slow, in both directions at once.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ _EXAMINED = 8  # the cases that are examined at a time, which bounds the work of
 _ALIKE = 1 / 3  # NICs behind one bottleneck get at least this part of each other's speed
 _NOISE = 0.02  # of a NIC's speed, in any measurement
 _SAME = 0.85  # measurements of one bottleneck reach this part of the best one
+_TOGETHER_SECONDS = 1.0  # the flows that one fault slows are seen within this time
 _LEAST_SHARE = 0.11  # of a full NIC, which the best of several probes gets beside one flow of the job
 
 
@@ -190,6 +192,9 @@ class Causes:
         slow = [self._slow((nic, way), health) for way in range(2)]
         firm = [{partner: each for partner, each in its.items() if each.is_firm} for its in slow]
         panel = paths.panel(nic, marked)
+        if paths.are_too_fast and self._is_slow_both_ways(nic, slow):
+            self.named[nic], case.proof, case.since = (0, 1), (0, 1), now
+            return
         for way in range(2):
             if self._is_proven((nic, way), slow[way], panel, marked) and not self.is_whole_host(nic, health, marked):
                 self.named[nic], case.proof, case.since = (way,), (way,), now
@@ -268,6 +273,29 @@ class Causes:
             return True
         # Only flows can measure such a NIC, and only the host's other NICs can show that its ranks are fast.
         return self._paths.are_too_fast and self._has_fast_ranks(nic[0], marked) and witnessed > 1
+
+    def _is_slow_both_ways(self, nic: Nic, slow: list[dict[Nic, Reading]]) -> bool:
+        """Whether a flow to one host and a flow from another have become equally slow together, and no others have.
+
+        A congested link or a slow partner would slow other flows too, and a late rank does not slow what it receives.
+        """
+        repeated = (
+            [
+                (partner[0], each)
+                for partner, each in its.items()
+                if each.measured_at > each.since and each.is_used and partner not in self.named
+            ]
+            for its in slow
+        )
+        for (target, out), (source, back) in itertools.product(*repeated):
+            least, most = sorted((out.speeds[0], back.speeds[1]))
+            if target != source and least > _SAME * most and abs(out.since - back.since) < _TOGETHER_SECONDS:
+                since, known = min(out.at, back.at) - _TOGETHER_SECONDS, {nic, *self.named}
+                others = (each for path, each in self._paths.readings.items() if known.isdisjoint(path))
+                return len(self._nics_of(nic[0])) > 1 and not any(
+                    each.used_at > max(since, each.since) for each in others
+                )
+        return False
 
     def _has_fast_ranks(self, host: int, marked: Collection[Nic]) -> bool:
         return self._shared and any(nic not in marked for nic in self._nics_of(host))

@@ -12,17 +12,27 @@ from collections.abc import Iterable, Mapping, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from theseus_py.healing.blame import BUSY, Direction, Flows, Indices, Nic, Vector, Window, blame, cover_components, look
+from theseus_py.healing.blame import (
+    BUSY,
+    Direction,
+    Flows,
+    Indices,
+    Nic,
+    Vector,
+    Window,
+    blame,
+    cover_components,
+    look,
+    totals,
+)
+from theseus_py.healing.bursts import PAUSE_SECONDS, Bursts, bursts_in
 from theseus_py.healing.capacity import Capacity
 from theseus_py.healing.history import stride_of
 from theseus_py.healing.paths import MARGIN, Path, Paths
-from theseus_py.healing.verdict import FLOW_COLUMNS, NIC_COLUMNS, Guidance, Limits, Verdict
+from theseus_py.healing.verdict import FINE, FLOW_COLUMNS, NIC_COLUMNS, SLOWER, STEADY, Guidance, Limits, Verdict
 
 __all__ = ["Evidence", "Limits"]
 
-# Indices of the span that measures a NIC's speed, and of the first span that refines a marked NIC's health.
-_STEADY = 1
-_FINE = 2
 # A verdict counts for this many windows, if no newer one comes.
 _VALID_WINDOWS = 6
 _FEW_HOSTS = 64
@@ -35,7 +45,6 @@ _WATCH_WINDOWS = 25
 _MIN_STRAGGLING_FLOWS = 6
 _STRAGGLING_PART = 0.75
 _FAR_BELOW_USUAL = 0.5  # a current speed below this fraction of the usual one may be the work of a single NIC
-_FIRST_LONG_SPAN = 2
 _EVEN_SECONDS = 8.0  # a network counts as evenly slow this long after a span has shown it, unless a NIC is fast again
 _USUAL_TOLERANCE = 0.05  # the hosts are told of a new usual speed if it differs by this fraction
 
@@ -60,7 +69,11 @@ class Evidence:
         self._verdicts: dict[int, tuple[int, Verdict]] = {}  # by host, with the window in which it came
         self._watched: dict[Nic, int] = {}  # the serial of the guidance that began each watch
         self._asked: dict[Nic, int] = {}  # the window of the last question
-        self._expected = self.capacity.of_nics  # what the speeds of the last look are relative to
+        self._expected = [self.capacity.of_nics for _ in limits.spans]  # what each span's speeds are relative to
+        self._bursts: list[Bursts | None] = [None for _ in limits.spans]
+        self.has_fast_bursts = False  # at any time so far
+        # By direction and NIC: its bytes per second in the last of the shortest spans in which it was busy, and when.
+        self._latest, self._latest_at = np.zeros((2, hosts, rails)), np.full((2, hosts, rails), -np.inf)
         self._nothing = look({}, np.zeros((hosts, rails)))
         self._looks = [self._nothing for _ in limits.spans]  # the latest evaluation of each span
         self._reported: tuple[Vector, Indices] = np.zeros(0), np.zeros(0, dtype=np.int64)  # NIC ids and their indices
@@ -82,6 +95,7 @@ class Evidence:
         self.ties: dict[Nic, float] = {}
         self.rivals: dict[Nic, frozenset[Nic]] = {}
         self.verified: set[Nic] = set()  # the suspects and ties that no other traffic can excuse
+        self.ongoing: set[Nic] = set()  # the suspects that are slow in the shortest span too
         self.ways: dict[Nic, set[int]] = {}  # the directions in which they are slow
         # The fewest NICs that explain the flows which failover avoids, beyond the marked ones.
         self.avoided: frozenset[Nic] = frozenset()
@@ -89,21 +103,22 @@ class Evidence:
     @property
     def steady(self) -> Window:
         """Returns the evidence of the span that is long enough to measure a NIC's speed."""
-        return self._looks[_STEADY]
+        return self._looks[STEADY]
 
     @property
     def fine(self) -> Window:
         """Returns the evidence of the shortest long span."""
-        return self._looks[_FINE]
+        return self._looks[FINE]
 
     @property
     def window_seconds(self) -> float:
         """Returns the mean length of the last windows."""
         return (self._times[-1] - self._times[0]) / (len(self._times) - 1) if len(self._times) > 1 else 0.0
 
-    def is_doubtful(self, nic: Nic | None = None) -> bool:
+    def is_doubtful(self, nic: Nic | None = None, bursts: Bursts | None = None) -> bool:
         """Returns whether a slowdown could have another cause than a fault of `nic`."""
-        return not self.capacity.is_known or len(self._marked) > (nic in self._marked)
+        has_reference = self.capacity.is_known or (bursts is not None and bursts.is_fast)
+        return not has_reference or len(self._marked) > (nic in self._marked)
 
     def explains_all(self, nic: Nic, others: Iterable[Nic]) -> bool:
         """Whether every slow or avoided flow ends at `nic` or at one of `others`."""
@@ -154,7 +169,7 @@ class Evidence:
         for nic, serial in self._watched.items():
             whole[nic] = serial <= answered
         self.suspects, self.ties, self.rivals, self.ways = {}, {}, {}, {}
-        self.verified = set()
+        self.verified, self.ongoing = set(), set()
         for number, (windows, _) in enumerate(self._limits.spans):
             # The hosts' windows are not in step with the leader's, so a small job looks twice as often as they do.
             stride = stride_of(windows) // (2 if len(self._ids) <= _FEW_HOSTS else 1)
@@ -164,6 +179,8 @@ class Evidence:
                 self._note_paths(number, whole)
             self._note_suspects(number)
         self._clear_slow_hosts()
+        if self.is_idle and self.has_fast_bursts:  # the next burst may be over before a new question is answered
+            self._asked = {nic: at + 1 for nic, at in self._asked.items()}
         self._guide(marked, self.guidance.epoch)
 
     def _note_links(self, host: int, links: bytes) -> None:
@@ -183,14 +200,14 @@ class Evidence:
         for (src, dst), (rate, *outrun) in zip(map(self._path, window.pairs), window.details, strict=True):
             if whole[dst] and paths.is_telling((src, dst)):  # other senders may have filled an unwatched NIC
                 speeds = float(window.at_most[0][src]), float(window.at_most[1][dst])
-                paths.take_flow(now, age, (src, dst), rate, speeds, outrun if number >= _STEADY else ())
+                paths.take_flow(now, age, (src, dst), rate, speeds, outrun if number >= STEADY else ())
         if number == 0:
             for path in filter(paths.is_telling, map(self._path, self._avoided_pairs)):
                 paths.take_avoided(now, age, path)
-        if number == _STEADY and window is not self._nothing and self.capacity.is_known:
+        if number == STEADY and window is not self._nothing and self.capacity.is_known:
             for nic, way in paths.ends:
                 # The speeds are relative to the other NICs, which may all be slow.
-                scale = self._expected[nic] / self.capacity.of_nics[nic]
+                scale = self._expected[number][nic] / self.capacity.of_nics[nic]
                 paths.show((nic, way), now - age, scale * window.speed(nic, way))
 
     def _note_evenness(self, now: float, is_even: bool | None) -> None:
@@ -204,6 +221,39 @@ class Evidence:
             if number == 0:
                 self.avoided, self._avoided_pairs = frozenset(), []
             return self._nothing
+        sent, flows = self._tables(number, verdicts)
+        bursts = self._bursts[number] = bursts_in(sent, number, self._limits, self.capacity)
+        is_fast = bursts is not None and bursts.is_fast
+        self.has_fast_bursts |= is_fast
+        if number == 0:
+            self.capacity.learn(sent, not self._marked, is_fast)
+            self._note_usual()
+            self._note_avoided(flows)
+            self._note_straggler(flows)
+            self._note_latest(sent, flows)
+        elif number >= FINE:
+            self._note_evenness(self._times[-1], self.capacity.is_evenly_slow(sent))
+        length = 1.0
+        if bursts:
+            sent, flows = sent / bursts.busy, bursts.without_pauses(flows)
+            # Without a known speed, a NIC is compared with others whose flows overlap as much as its own.
+            length = 1 / bursts.busy if self.capacity.is_known else 1.0
+        if not self._marked and not ((flows.backlogged >= BUSY) | flows.avoided | whole[flows.dst]).any():
+            return self._nothing
+        expected = self._expected[number] = self.capacity.expected(sent, is_fast)
+        self.current = float(expected.flat[0]) or self.current
+        # The NICs that send to a slow one are slow too, and they may be most of those with a backlog.
+        if (usual := self.capacity.of_nics).flat[0] * _FAR_BELOW_USUAL > expected.flat[0] and not bursts:
+            window = blame(sent, flows, usual, self._limit(number), whole, self._culprits)
+            if len(window.blamed) == 1 and not window.tied and len(window.pairs) > 1:
+                self._expected[number] = usual
+                return window
+        if not expected.any():
+            return self._nothing
+        return blame(sent, flows, expected, self._limit(number), whole, self._culprits, length)
+
+    def _tables(self, number: int, verdicts: list[Verdict]) -> tuple[Vector, Flows]:
+        """Returns the `blame.totals` of what each NIC has sent in a span, and the flows that the hosts have chosen."""
         nics = _table([verdict.nics[number] for verdict in verdicts], NIC_COLUMNS)
         if not np.array_equal(nics[0], self._reported[0]):  # the same NICs report in most steps
             index, is_known = self._index(nics[0])
@@ -215,27 +265,19 @@ class Evidence:
         ends, is_known = self._index(rows[:2])
         is_known = is_known[0] & is_known[1]
         (src, dst), (goodput, backlogged, avoided, load) = ends[:, is_known], rows[2:, is_known]
-        flows = Flows(src, dst, goodput, np.minimum(backlogged, 1.0), avoided > 0, load)
-        if number == 0:
-            self.capacity.learn(sent, is_usual=not self._marked)
-            self._note_usual()
-            self._note_avoided(flows)
-            self._note_straggler(flows)
-        elif number >= _FIRST_LONG_SPAN:
-            self._note_evenness(self._times[-1], self.capacity.is_evenly_slow(sent))
-        if not len(src) and not self._marked:
-            return self._nothing
-        expected = self._expected = self.capacity.expected(sent)
-        self.current = float(expected.flat[0]) or self.current
-        # The NICs that send to a slow one are slow too, and they may be most of those with a backlog.
-        if (usual := self.capacity.of_nics).flat[0] * _FAR_BELOW_USUAL > expected.flat[0]:
-            window = blame(sent, flows, usual, self._limit(number), whole, self._culprits)
-            if len(window.blamed) == 1 and not window.tied and len(window.pairs) > 1:
-                self._expected = usual
-                return window
-        if not expected.any():
-            return self._nothing
-        return blame(sent, flows, expected, self._limit(number), whole, self._culprits)
+        return sent, Flows(src, dst, goodput, np.minimum(backlogged, 1.0), avoided > 0, load)
+
+    def _note_latest(self, sent: Vector, flows: Flows) -> None:
+        received = totals(flows.dst, flows.goodput, flows.backlogged, self._ids.size)
+        for way, (moved, _, longest) in enumerate((sent, received)):
+            np.divide(moved, longest, out=self._latest[way].ravel(), where=longest > 0)
+            self._latest_at[way].ravel()[longest > 0] = self._times[-1]
+
+    def _slow_ago(self, number: int, nic: Nic) -> float:
+        """Returns the seconds since the latest traffic of a span's suspect; infinite if that was not slow."""
+        limit, ways = SLOWER * self._expected[number][nic], self._looks[number].ways[nic]
+        times = (float(self._latest_at[way][nic]) for way in ways if self._latest[way][nic] < limit)
+        return self._times[-1] - max(times, default=-math.inf)
 
     def _index(self, ids: Vector) -> tuple[Indices, NDArray[np.bool_]]:
         """Returns the index of each NIC id, and whether the NIC is one of the cluster's."""
@@ -267,30 +309,36 @@ class Evidence:
             self.avoided |= {divmod(int(counts.argmax()), self._ids.shape[1])}
 
     def _limit(self, span: int) -> float:
-        doubt = self._limits.doubt if self.is_doubtful() else 1.0
-        return self._limits.threshold(span, self.capacity.is_given) * doubt
+        bursts = self._bursts[span]
+        doubt = self._limits.doubt if self.is_doubtful(None, bursts) else 1.0
+        return self._limits.threshold(bursts.grade if bursts else span, self.capacity.is_given) * doubt
 
     def _note_suspects(self, number: int) -> None:
         """Records the suspects of a span, using the shorter spans' evidence on the same NICs."""
-        last = self._looks[number]
+        last, bursts = self._looks[number], self._bursts[number]
+        grade = bursts.grade if bursts else number
         for nic in last.blamed | last.tied:
-            limit = self._limit(number)
-            if number < _FINE and self.is_doubtful(nic):
+            limit, slow_ago = self._limit(number), self._slow_ago(number, nic)
+            if bursts and slow_ago > PAUSE_SECONDS:  # one stall can outweigh all other bursts of a span
+                continue
+            if grade < FINE and self.is_doubtful(nic, bursts):
                 limit = min(limit, self._limits.severe)
             health = self._marked.get(nic, 1.0)
             most = _least(nic, last, last.at_most)
-            less = self._limits.worse if number >= _FINE else self._limits.much_worse
+            less = self._limits.worse if grade >= FINE else self._limits.much_worse
             if most > limit or (health < 1 and most > less * health):
                 continue
             # A tie goes to a marked NIC. Others are not judged by the longest span, which may be mostly out of date.
-            if health == 1 and nic in last.tied and (number > _FINE or not last.rivals[nic].isdisjoint(self._marked)):
+            if health == 1 and nic in last.tied and (grade > FINE or not last.rivals[nic].isdisjoint(self._marked)):
                 continue
-            shorter = self._looks[min(number, _FINE) if health < 1 or number >= _FINE else 0 : number + 1]
-            left = min(_least(nic, last, each.at_least, each) for each in shorter)
+            shorter = self._looks[min(number, FINE) if health < 1 or number >= FINE else 0 : number + 1]
+            left = most if bursts else min(_least(nic, last, each.at_least, each) for each in shorter)
             found = self.ties if nic in last.tied else self.suspects
             found[nic] = min(left, found.get(nic, 1.0))
             if nic in last.tied:
                 self.rivals[nic] = last.rivals[nic]
+            elif slow_ago == 0:
+                self.ongoing.add(nic)
             if nic not in last.unverified:
                 self.verified.add(nic)
             self.ways.setdefault(nic, set()).update(last.ways[nic])

@@ -23,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from theseus_py.healing.blame import AnyFlow, Indices, Nic, Observation, Window, ends_of, flow_between
+from theseus_py.healing.bursts import PAUSE_SECONDS, Clock
 from theseus_py.healing.causes import SURVEY_SECONDS, Cause, Causes
 from theseus_py.healing.evidence import Evidence
 from theseus_py.healing.nic_state import PROBE_DEGRADED, NicState, Settings, health_step
@@ -34,6 +35,8 @@ from theseus_py.healing.suspicion import PROBE_HEALTHY, Suspicion
 from theseus_py.healing.verdict import Guidance, HostJudge, Verdict
 
 _AVOIDED_HEALTH = 0.125  # the guess for such a NIC if probes cannot measure it
+# Where probes cannot measure a NIC, flows confirm a suspicion after this long: in the third of short bursts.
+_ONGOING_SECONDS = 2 * PAUSE_SECONDS
 # If health falls again this soon after a raise, the raise was a mistake.
 _RELAPSE_SECONDS = 10.0
 _AVOIDED_GAP_SECONDS = 4.0  # failover's longest backoff (csrc/transport/multirail/failover.cc)
@@ -83,6 +86,7 @@ class Monitor:
         self._causes = Causes(self.ids, self._paths, shared=shared)
         self._slow_paths = SlowPaths(self.ids, self._paths)
         self._seen = Evidence(self.ids, given, usual, self.settings.limits, self._paths)
+        self._clock = Clock()
         self._changed_at = -math.inf
         self._nics: defaultdict[Nic, NicState] = defaultdict(NicState)
         self._active: set[Nic] = set()  # the NICs that were marked, suspected, tied or avoided in the last step
@@ -205,6 +209,7 @@ class Monitor:
 
         `probes` gives the probes that have ended since the last step, by flow, as fractions of a healthy NIC's speed.
         """
+        at, now = now, self._clock.advance(now, self._awaits_traffic())
         if self._inherited:
             self._inherited = False
             for state in self._nics.values():
@@ -214,6 +219,9 @@ class Monitor:
         window = seen.steady
         for flow, part in (probes or {}).items():
             self._take_probe(now, flow, part if isinstance(part, Probe) else Probe(part))
+        if self._clock.is_stopped and seen.is_idle:
+            self.probes = ()
+            return None
         active = {*self.marked, *seen.suspects, *seen.ties, *seen.avoided, *window.tied, *self._suspicions}
         active |= {nic for nic in self._active if self._nics[nic].avoided_since < math.inf}
         backlog = self._healthy_backlog(window)
@@ -225,6 +233,21 @@ class Monitor:
         is_rerouted = self._probing and self._slow_paths.update(now, self.marked)
         was_even, self._is_even = self._is_even, self._probing and seen.even_since <= now and not self.named
         is_rerouted |= was_even != self._is_even and bool(self.marked or self._slow_paths.limits)
+        self._choose_probes(now, window, backlog)
+        if not changed and not is_rerouted:
+            return None
+        self._changed_at = now
+        seen.forget(self.marked)
+        self._suspicions.clear()  # the marked NIC may explain them
+        return HealthChange(at, tuple(map(tuple, self.health.tolist())), changed)
+
+    def _awaits_traffic(self) -> bool:
+        """Whether the job pauses, and probes can find out nothing meanwhile."""
+        probed = (path for path, reading in self._paths.readings.items() if reading.probes)
+        return self._seen.is_idle and self._seen.has_fast_bursts and not any(map(self.named.keys().isdisjoint, probed))
+
+    def _choose_probes(self, now: float, window: Window, backlog: float) -> None:
+        seen = self._seen
         # Probes would only slow such a job further, and its flows show when a NIC is fast again.
         is_futile = (
             self._is_even and now - seen.even_since > SURVEY_SECONDS and all(c.kind == "unsure" for c in self.causes)
@@ -234,12 +257,6 @@ class Monitor:
         self._paths.want(now, wanted)
         # Probes from one NIC to one host exclude each other, so the one that has waited longest comes first.
         self.probes = tuple(flow_between(*path) for path in sorted(sorted(wanted), key=self._paths.tried_at))
-        if not changed and not is_rerouted:
-            return None
-        self._changed_at = now
-        seen.forget(self.marked)
-        self._suspicions.clear()  # the marked NIC may explain them
-        return HealthChange(now, tuple(map(tuple, self.health.tolist())), changed)
 
     def _healthy_backlog(self, window: Window) -> float:
         """Returns the typical backlog fraction of the healthy NICs in use, if a marked NIC must be compared with it."""
@@ -306,13 +323,18 @@ class Monitor:
         if nic in self.marked:
             return True
         faster_at = min(self._nics[nic].answered_at, self._paths.exceeded_at((nic, suspicion.way), suspicion.left))
-        if now - faster_at < 2 * self.settings.confirm_timeout:
+        is_outdated = self._is_ongoing(nic, suspicion) and faster_at < suspicion.since
+        if now - faster_at < 2 * self.settings.confirm_timeout and not is_outdated:
             return False  # its probes do get through, in their turn
         is_unbroken = now - self._nics[nic].suspected_since >= self.settings.confirm_timeout
         if len(self._seen.rivals.get(nic, ())) > 2 or not (suspicion.is_credible or is_unbroken):
             return False
         # A slow rank or trunk slows all NICs of a host, and no plan helps then.
         return not self._causes.is_whole_host(nic, suspicion.lasting_health, self.marked)
+
+    def _is_ongoing(self, nic: Nic, suspicion: Suspicion) -> bool:
+        """Whether a NIC is slow right now, unlike its host's others, and no probe is worth waiting for."""
+        return suspicion.is_capped and not suspicion.is_contested and nic in self._seen.ongoing
 
     def _confirmed(self, now: float, nic: Nic, left: float | None, is_firm: bool) -> float | None:
         """Tracks a suspicion, which is `left` in this window. Returns the NIC's health once it is confirmed."""
@@ -331,7 +353,8 @@ class Monitor:
         if suspicion.is_refuted or now - suspicion.renewed > self.settings.steady_up:
             del self._suspicions[nic]
             return None
-        is_overdue = left is not None and is_firm and now - suspicion.since >= self.settings.confirm_timeout
+        timeout = _ONGOING_SECONDS if self._is_ongoing(nic, suspicion) else self.settings.confirm_timeout
+        is_overdue = left is not None and is_firm and now - suspicion.since >= timeout
         suspicion.is_verified |= nic in self._seen.verified
         if nic not in self.marked and self._has_likelier_rival(now, suspicion):
             return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 
 import numpy as np
@@ -178,10 +179,8 @@ class Recovery:
         if self._probing and self._slow_ways(state):
             return False  # plans also underload a NIC on purpose, and a probe has measured this one
         # Plans that spread messages evenly backlog all NICs alike and give no evidence, so eventually raise anyway.
-        blind = (
-            bool(state.underloads)
-            and now - max(state.changed_at, *state.probed_at) >= settings.blind_recovery * backoff
-        )
+        measured_at = max(*state.probed_at, state.still_slow_at if self._seen.has_fast_bursts else -math.inf)
+        blind = bool(state.underloads) and now - max(state.changed_at, measured_at) >= settings.blind_recovery * backoff
         if not blind and not self._is_underloaded(now, state, min(backoff, _MAX_UNDERLOAD_SECONDS)):
             return False
         state.recovered_at = now

@@ -77,9 +77,8 @@ class Suspicion:
     @property
     def is_credible(self) -> bool:
         """Behind deep queues, a healthy NIC stalls now and then. So rare signs count only with a probe's support."""
-        if self.is_capped:
-            return self.is_lasting
-        return bool(self._probed[self.way]) or self.signs >= _LASTING * (self.windows - self.idle)
+        is_supported = bool(self._probed[self.way]) and not self.is_capped
+        return is_supported or self.signs >= _LASTING * (self.windows - self.idle)
 
     @property
     def wants_probe(self) -> bool:

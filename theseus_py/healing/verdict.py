@@ -23,7 +23,10 @@ NIC_COLUMNS = 4  # the NIC's id, and its blame.totals
 FLOW_COLUMNS = 6  # the fields of blame.Flows, with NIC ids
 _FLOWS_PER_NIC = 4  # enough to tell a slow source from slow destinations
 _LINKS_PER_NIC = 2
-_WINDOW_SECONDS = 0.020
+# The numbers of the span that measures a NIC's speed, and of the first span that refines a marked NIC's health.
+STEADY, FINE = 1, 2
+SLOWER = 0.75  # a flow of a burst is evidence only below this fraction of other flows' rate
+WINDOW_SECONDS = 0.020
 # The leader receives a verdict per host and window.
 _LEADER_SECONDS_PER_HOST = 0.00125
 _MAX_LEADER_SECONDS = 0.080
@@ -37,7 +40,7 @@ def window_seconds(hosts: int, rate: float = 0.0) -> float:
     """Returns the time between two steps, for NICs of `rate` bytes per second (0: unknown)."""
     for_leader = min(hosts * _LEADER_SECONDS_PER_HOST, _MAX_LEADER_SECONDS)
     for_peers = min((hosts - 1) * _BYTES_PER_PEER / (rate or _UNKNOWN_RATE), _LONGEST_WINDOW_SECONDS)
-    return max(_WINDOW_SECONDS, for_leader, for_peers)
+    return max(WINDOW_SECONDS, for_leader, for_peers)
 
 
 @dataclass(frozen=True)
@@ -157,8 +160,11 @@ class HostJudge:
         capacity = np.array([self.rates.get(nic) or usual for nic in self._ids.tolist()])
         ours = np.searchsorted(self._ids, src)
         limit = self._limits.threshold(number, bool(self.rates)) * capacity[ours]
-        chosen = np.isin(dst, self._guidance.watched) if self._guidance.watched else np.zeros(len(dst), dtype=np.bool_)
-        for wanted in ((backlogged >= BUSY) & (load < limit), avoided > 0):
+        is_slow = (load < limit) & (backlogged >= BUSY * backlogged.max())
+        if not (self.rates or self._guidance.usual):
+            is_slow &= (backlogged >= BUSY) | (goodput < SLOWER * goodput.max())
+        chosen = (dst[:, None] == self._guidance.watched).any(axis=1)
+        for wanted in filter(np.count_nonzero, (is_slow, avoided > 0)):
             chosen[_lowest(wanted & ~chosen, ours, goodput, _FLOWS_PER_NIC)] = True
         return bytes(span.flows[:, chosen].T.tobytes())
 

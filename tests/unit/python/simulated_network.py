@@ -146,6 +146,10 @@ class Network:
             waiting = {path: left for path, left in waiting.items() if path not in ended}
         return {path: Seen(amounts[path] / now, at / now, False) for path, at in ended.items()}
 
+    def speed(self, path: Path) -> float:
+        """Returns what a path can carry while the job sends nothing."""
+        return min(self._links(path, of_ranks=False).values())
+
     def probe(self, path: Path, most: float, share: float) -> tuple[float, float, float]:
         """Returns a probe's rate, and the job's traffic at both ends meanwhile.
 

@@ -7,6 +7,7 @@ old one stopped.
 
 from __future__ import annotations
 
+import math
 import secrets
 import time
 from typing import TYPE_CHECKING, Any
@@ -28,8 +29,9 @@ if TYPE_CHECKING:
 
 __all__ = ["HealingMonitor"]
 
-# After this time without traffic the monitor ticks less often.
-_IDLE_AFTER_SECONDS = 2.5
+# After this time without traffic the monitor ticks less often. The hosts would then see a burst at different times,
+# so a job that has paused before gets a multiple of that pause.
+_IDLE_AFTER_SECONDS, _IDLE_AFTER_PAUSES, _LATEST_IDLE_SECONDS = 2.5, 3, 60.0
 _IDLE_TICK_SECONDS = 0.3
 # In case they were lost, an unchanged report and an unanswered directive are repeated at these intervals.
 _REPORT_AGAIN_SECONDS = 2.0
@@ -51,7 +53,8 @@ class HealingMonitor:
         self._window = 0.0
         self._reported: tuple[object, float] = None, 0.0  # the last report with its recipient, and when it was sent
         self._introduced: tuple[object, float] = None, 0.0  # the same for the inventory
-        self._sent_at = self._busy_at = time.monotonic()  # the last traffic of this host, and of any host known here
+        self._sent_at = math.inf  # the last traffic of this host
+        self._idle_at = time.monotonic() + _IDLE_AFTER_SECONDS  # on the leader, any host's traffic postpones it
         self._leader: Leader | None = None
         self._directed: tuple[Directive | None, float] = None, 0.0
         self._publisher = Publisher(agent, rule or GainRule())
@@ -98,7 +101,7 @@ class HealingMonitor:
         else:
             self._leader = None
             self._publisher.succeeded()
-        is_idle = now > self._busy_at + _IDLE_AFTER_SECONDS
+        is_idle = now > self._idle_at
         self._window = self._directive.window or window_seconds(len(agent.members.rows))
         return max(self._window, _IDLE_TICK_SECONDS if is_idle else 0.0)
 
@@ -133,8 +136,9 @@ class HealingMonitor:
                 add_nic(nic.address, nic.name)
             self._agent.channel.listen_also(nic.address for nic in inventory.nics)
         if counts.waited.any() or counts.avoided.any():
-            self._sent_at = self._busy_at = now
-        if counts.seconds > self._window + _LATE_SECONDS or now > self._sent_at + _IDLE_AFTER_SECONDS:
+            patience = min(_IDLE_AFTER_PAUSES * (now - self._sent_at), _LATEST_IDLE_SECONDS)
+            self._sent_at, self._idle_at = now, max(self._idle_at, now + max(patience, _IDLE_AFTER_SECONDS))
+        if counts.seconds > self._window + _LATE_SECONDS or now > self._idle_at:
             self._judge.forget()
             self._report(self._judge.answer(self._directive.guidance))
         else:
@@ -180,7 +184,7 @@ class HealingMonitor:
         if leader.monitor is None:
             return
         if not leader.is_idle:
-            self._busy_at = now
+            self._idle_at = max(self._idle_at, now + _IDLE_AFTER_SECONDS)
         self._publisher.update(leader.monitor, leader.cluster, changed)
         is_new = leader.directive is not self._directed[0]
         if is_new or (leader.outdated and now > self._directed[1] + _DIRECT_AGAIN_SECONDS):

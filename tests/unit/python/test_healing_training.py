@@ -1,0 +1,111 @@
+"""The monitor in jobs that mostly compute. THESEUS_TEST_SEEDS=FIRST-LAST runs other seeds than the sample."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from unit.python.simulated_job import WINDOWS, Recorded, Training
+from unit.python.simulated_network import Fault, Shape
+
+from theseus_py.healing.health import Monitor
+from theseus_py.healing.paths import Probe
+
+SEEDS = os.environ.get("THESEUS_TEST_SEEDS", "1-6").split("-")
+RATE, WINDOW, HOSTS, RAILS = 50e9, 0.08, 6, 2
+Burst = dict[tuple[int, int, int], tuple[float, float]]  # each flow's part of RATE, and its part of a window
+
+
+def simulate(seed: int) -> tuple[float, float]:
+    """Slows one NIC in both directions, and repairs it. Returns the steps and seconds until it was named."""
+    draw = random.Random(seed)
+    shape = Shape(draw.choice((3, 4, 6)), draw.choice((2, 4)), draw.random() < 0.7, False, False, False, direct=False)
+    step, share = draw.choice((0.05, 0.3, 1.0, 3.0)), draw.choice((0.01, 0.03, 0.1, 0.3))
+    rate, heals = draw.choice((3e9, 12.5e9, 50e9)), draw.random() < 0.5
+    job = Training(shape, rate, seed, step=step, share=share, heals=heals, window=draw.choice(WINDOWS))
+    job.run_steps(draw.uniform(4, 20), 3.0)
+    job.paused_until = job.now + draw.choice((0.0, 5.0))  # for a checkpoint
+    job.run_steps(2, 0.0)
+    assert not job.ever_marked, job.story("a healthy job has a mark")
+    nic, began = (draw.randrange(shape.hosts), draw.randrange(shape.rails)), (job.steps, job.now)
+    job.set_faults([Fault("nic", nic, draw.choice((0.5, 0.25, 0.1)))])
+    assert job.run_steps(15, 10.0, lambda: nic in job.named), job.story("the slow NIC is not named")
+    delay = job.steps - began[0], job.now - began[1]
+    assert not job.run_steps(4, 2.0, lambda: nic not in job.marked), job.story("the mark is lost")
+    job.set_faults(())
+    assert job.run_steps(60, 60.0, lambda: job.is_calm), job.story("a mark stays")
+    return delay
+
+
+@pytest.mark.parametrize("seed", range(int(SEEDS[0]), int(SEEDS[-1]) + 1))
+@pytest.mark.slow
+def test_a_slow_nic_is_named_until_it_is_repaired(seed: int) -> None:
+    simulate(seed)
+
+
+@pytest.mark.parametrize("name", ["ddp"])
+@pytest.mark.slow
+def test_recorded_counters_lead_to_the_slow_nic_alone(name: str) -> None:
+    job = Recorded(Path(__file__).with_name("recorded") / f"{name}.json.gz")
+    for end, left in job.phases:
+        job.set_faults([Fault("nic", job.nic, left)] if left < 1 else [])
+        job.run(end - job.now)
+        assert list(job.named) == [job.nic] * (left < 1), job.story("the names are wrong")
+    assert job.ever_marked == {job.nic}, job.story("a healthy NIC was marked")
+
+
+def ring(*slow: tuple[int, int], left: float = 0.5) -> Burst:
+    """A burst of 4 ms, in which the flows from these NICs are slow."""
+    speeds = {nic: left if nic in slow else 1.0 for nic in itertools.product(range(HOSTS), range(RAILS))}
+    return {(host, (host + 1) % HOSTS, rail): (speed, 0.05 / speed) for (host, rail), speed in speeds.items()}
+
+
+def watch(steps: int, burst_of: Callable[[int], Burst], windows: int = 8) -> tuple[Monitor, int]:
+    """Runs steps of so many windows, on ranks with their own NICs. Also returns how often the health has changed."""
+    monitor, changes = Monitor(HOSTS, RAILS, probing=True, shared=False), 0
+    for window in range(steps * windows):
+        burst = {(0, 1, 0): (0.0, 0.0)} if window % windows else burst_of(window // windows)
+        flows = {flow: (speed * RATE, busy, WINDOW) for flow, (speed, busy) in burst.items()}
+        probes = dict.fromkeys(monitor.probes, Probe(0.005, reach=0.005))
+        changes += monitor.step(window * WINDOW, flows, probes) is not None
+    return monitor, changes
+
+
+def test_the_usual_speed_is_learned_from_bursts() -> None:
+    assert watch(20, lambda _: ring())[0].usual == pytest.approx(RATE)
+
+
+@pytest.mark.parametrize("windows", [12, 250])
+def test_a_nic_at_half_speed_is_named_in_three_steps_of_any_length(windows: int) -> None:
+    monitor, _ = watch(5, lambda step: ring((1, 1), (2, 1)) if step >= 2 else ring(), windows)
+    assert monitor.speeds == {(2, 1): pytest.approx(0.5)}
+
+
+def test_a_nic_that_stays_slow_is_not_tried_at_full_speed() -> None:
+    monitor, changes = watch(50, lambda _: ring((1, 1), (2, 1)))
+    assert list(monitor.named) == [(2, 1)] and changes == 1
+
+
+@pytest.mark.parametrize("windows", [2, 40])
+def test_one_stalled_burst_marks_nothing(windows: int) -> None:
+    assert watch(40, lambda step: ring((1, 1), (2, 1), left=0.05) if step == 20 else ring(), windows)[1] == 0
+
+
+def test_flows_that_collide_in_the_fabric_name_no_nic() -> None:
+    monitor, changes = watch(20, lambda _: ring((1, 1), (2, 1), (4, 1), (5, 0)))
+    assert changes and not monitor.named
+
+
+def test_nics_that_serve_two_peers_in_turn_do_not_set_the_speed_of_the_others() -> None:
+    second = {(src, (src + 2) % HOSTS, rail): its for (src, _, rail), its in ring().items() if not rail or src % 2}
+    monitor, changes = watch(30, lambda _: ring() | second)
+    assert changes == 0 and monitor.usual <= RATE
+
+
+def test_small_messages_of_a_few_nics_mark_nothing() -> None:
+    small = dict.fromkeys([(1, 2, 1), (2, 3, 1)], (0.1, 0.1))
+    assert watch(40, lambda step: ring() if step < 20 else small)[1] == 0
