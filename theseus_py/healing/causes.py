@@ -3,8 +3,8 @@
 Plans avoid a NIC as soon as it is the likely cause, because waiting costs more than a mistake. It is *named* only when
 the other causes are ruled out, all in one direction: it is slow with its whole panel of partners, so that it is not the
 network; they are fast with others, so that it is not they; and probes are slow too, or the host's other NICs are fast,
-so that it is not a rank. A ring gives a NIC only one partner in each direction, so where probes cannot fill it, there is
-a second proof: it alone has become slow, in both directions at once.
+so that it is not a rank. A ring gives a NIC only one partner in each direction, so where probes cannot fill it, there
+is a second proof: it alone has become slow, in both directions at once.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ _ALIKE = 1 / 3  # NICs behind one bottleneck get at least this part of each othe
 _NOISE = 0.02  # of a NIC's speed, in any measurement
 _SAME = 0.85  # measurements of one bottleneck reach this part of the best one
 _TOGETHER_SECONDS = 1.0  # the flows that one fault slows are seen within this time
+_STALL_SECONDS = 2.5  # a flow that has not been slow again for this long had only stalled
 _LEAST_SHARE = 0.11  # of a full NIC, which the best of several probes gets beside one flow of the job
 
 
@@ -101,12 +102,16 @@ class Causes:
     def is_whole_host(self, nic: Nic, health: float, marked: Mapping[Nic, float]) -> bool:
         """Whether the host has other NICs, and all are about as slow as this one."""
         siblings = [other for other in self._nics_of(nic[0]) if other != nic]
+        # Where no probe can excuse them, a short stall of the whole host would hide a NIC's fault for long.
+        times = (each.used_at for way in range(2) for each in self._paths.of((nic, way)).values())
+        oldest = max(times, default=-math.inf) - _STALL_SECONDS if self._paths.are_too_fast else -math.inf
         for other in siblings:
             speeds = [
                 reading.speeds[way]
                 for way in range(2)
                 for partner, reading in self._paths.of((other, way)).items()
                 if reading.is_firm and partner not in self.named and not self._paths.is_excused((other, way), reading)
+                if reading.probes or max(reading.since, reading.at) >= oldest
             ]
             speeds += [marked[other]] if other in marked else []
             if other in self.named or not any(_are_alike(speed, health) for speed in speeds):

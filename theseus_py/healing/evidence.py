@@ -200,6 +200,10 @@ class Evidence:
         for (src, dst), (rate, *outrun) in zip(map(self._path, window.pairs), window.details, strict=True):
             if whole[dst] and paths.is_telling((src, dst)):  # other senders may have filled an unwatched NIC
                 speeds = float(window.at_most[0][src]), float(window.at_most[1][dst])
+                if self._bursts[number]:  # its flows may have run at different times, so only their sums compare
+                    if min(speeds) >= SLOWER:
+                        continue
+                    outrun[:] = False, False
                 paths.take_flow(now, age, (src, dst), rate, speeds, outrun if number >= STEADY else ())
         if number == 0:
             for path in filter(paths.is_telling, map(self._path, self._avoided_pairs)):
@@ -316,6 +320,8 @@ class Evidence:
     def _note_suspects(self, number: int) -> None:
         """Records the suspects of a span, using the shorter spans' evidence on the same NICs."""
         last, bursts = self._looks[number], self._bursts[number]
+        if bursts and not self.capacity.are_most(int((self._latest_at[0] >= self._times[-1] - PAUSE_SECONDS).sum())):
+            return  # the span's bursts are over, and what a few NICs send now may be of another kind
         grade = bursts.grade if bursts else number
         for nic in last.blamed | last.tied:
             limit, slow_ago = self._limit(number), self._slow_ago(number, nic)

@@ -322,6 +322,8 @@ class Monitor:
         """Whether flows alone suffice to mark a NIC that no probe has measured."""
         if nic in self.marked:
             return True
+        if not any(self._paths.of((nic, way)) for way in range(2)):
+            return False  # the usual speed has just been learned anew, which outdates what the flows have shown
         faster_at = min(self._nics[nic].answered_at, self._paths.exceeded_at((nic, suspicion.way), suspicion.left))
         is_outdated = self._is_ongoing(nic, suspicion) and faster_at < suspicion.since
         if now - faster_at < 2 * self.settings.confirm_timeout and not is_outdated:

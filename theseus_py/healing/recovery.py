@@ -195,7 +195,7 @@ class Recovery:
 
     def _evidence(self, nic: Nic, window: Window) -> float | None:
         """Returns a marked NIC's measured speed in the slower direction in use; None without evidence."""
-        if nic in window.avoided:
+        if nic in window.avoided or (self._seen.has_fast_bursts and not window.busy.any()):
             return None
         return min((window.speed(nic, way) for way in range(2) if window.moved[way][nic] >= _MIN_LOAD), default=None)
 
@@ -221,7 +221,7 @@ class Recovery:
         backoff = state.retry_backoff if weak else state.retry_backoff * settings.backoff_factor_in_use
         # A probe that cannot fill a NIC is no reason to wait, unless even that is slow.
         probed_at = () if self._paths.are_too_fast and not self._slow_ways(state) else state.probed_at
-        if now - max(state.evidence_at, *probed_at, state.changed_at) < backoff:
+        if now - max(state.evidence_at, *probed_at, state.changed_at) < backoff or self._seen.is_idle:
             return False
         state.retry_backoff = min(2 * state.retry_backoff, settings.max_backoff)
         return state.set_health(now, settings.trial if weak else min(1.0, 2 * state.health))
