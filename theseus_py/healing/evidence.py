@@ -200,9 +200,10 @@ class Evidence:
         for (src, dst), (rate, *outrun) in zip(map(self._path, window.pairs), window.details, strict=True):
             if whole[dst] and paths.is_telling((src, dst)):  # other senders may have filled an unwatched NIC
                 speeds = float(window.at_most[0][src]), float(window.at_most[1][dst])
-                if self._bursts[number]:  # its flows may have run at different times, so only their sums compare
-                    if min(speeds) >= SLOWER:
-                        continue
+                if self._bursts[number] and min(speeds) >= SLOWER:
+                    continue
+                # A faster flow excuses no NIC if it may have run at another time, or if all flows are slow.
+                if self._bursts[number] or self._expected[number][src] < _FAR_BELOW_USUAL * self.capacity.usual:
                     outrun[:] = False, False
                 paths.take_flow(now, age, (src, dst), rate, speeds, outrun if number >= STEADY else ())
         if number == 0:

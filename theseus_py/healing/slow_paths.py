@@ -157,16 +157,9 @@ class SlowPaths:
             for sides in _cuts({(path[0][0], path[1][0]) for path in left if path not in excluded}):
                 across = [path for path in left if path not in excluded and path[0][0] in sides[0] + sides[1]]
                 if len({frozenset(path) for path in across}) >= fewest:
-                    speed = statistics.median_low(map(left.pop, across))
-                    if min(map(len, sides)) > 1 or not self._may_be_ranks(speed):
-                        yield Cause("trunk", (), speed, sides=sides)
+                    yield Cause("trunk", (), statistics.median_low(map(left.pop, across)), sides=sides)
         for path, speed in sorted(left.items()):
-            if path in avoidable or not self._may_be_ranks(speed):
-                yield Cause("path", path, speed, is_avoidable=path in avoidable)
-
-    def _may_be_ranks(self, speed: float) -> bool:
-        """If all rails to a host are slow, only probes can tell the network from that host's ranks."""
-        return speed > 0 and self._paths.are_too_fast
+            yield Cause("path", path, speed, is_avoidable=path in avoidable)
 
     def _ranks(self) -> Iterator[Cause]:
         """Names the host that all paths have in common on which only the ranks are slow."""

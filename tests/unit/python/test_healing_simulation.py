@@ -21,9 +21,8 @@ SEEDS = os.environ.get("THESEUS_TEST_SEEDS", "1-24").split("-")
 ONCE_FAILED = (
     *(118, 226, 343, 383, 1044, 1107, 1117),
     *(37, 63, 306, 397, 1065, 1079, 1139, 2016, 2028, 2034, 2091, 2125, 5033, 5147, 5260, 5557, 5689, 5773),
-    *(7027, 8004, 8014, 8022, 9076, 9127, 9310),
+    *(7027, 8004, 8014, 8022, 9076, 9127, 9263, 9289, 9310),
 )
-STILL_FAILING = (9263, 9289)
 RATES = (5e6, 25e6, 125e6, 3e9, 50e9)  # bytes per second: 40 Mbit/s to 400 Gbit/s
 
 
@@ -125,12 +124,6 @@ def test_blame_is_right_and_is_undone(seed: int) -> None:
 @pytest.mark.parametrize("seed", ONCE_FAILED)
 @pytest.mark.slow
 def test_seeds_that_once_failed(seed: int) -> None:
-    simulate(seed, changes_leader=seed % 3 == 0)
-
-
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="the monitor blames a healthy part")
-@pytest.mark.parametrize("seed", STILL_FAILING)
-def test_seeds_that_still_fail(seed: int) -> None:
     simulate(seed, changes_leader=seed % 3 == 0)
 
 
