@@ -26,6 +26,7 @@ _LOOKS_KEPT = 512
 _FEW_LOOKS = 16
 # No NIC exceeds its capacity. If recent samples are faster by this factor, the older ones were of a bad phase.
 _FASTER = 1.15
+_COLLAPSED = 0.05  # a speed below this part of the usual one is a fault, however long it lasts
 # On an evenly slow network, no NIC reaches the first part of the usual speed, and each the second part of the best.
 _SLOW = 0.8
 _EVEN = 0.65
@@ -77,7 +78,7 @@ class Capacity:
         if not self.are_most(len(speeds), 1) or (part := _quantile(speeds, 0.5)) <= 0:
             return
         self._recent.append(part)
-        if is_usual or not self.is_known:
+        if (is_usual and part > _COLLAPSED * self._part) or not self.is_known:
             self._samples.append(part)
         if self.is_known and statistics.median(self._recent) > _FASTER * self._part and len(self._recent) == _FEW_LOOKS:
             self._samples = deque(self._recent, maxlen=_LOOKS_KEPT)
