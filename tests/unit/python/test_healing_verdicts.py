@@ -45,6 +45,7 @@ class Job:
     ) -> None:
         """`rate`: what the NICs say of their speed; 0: nothing."""
         self.backlog = 1.0  # the part of the time in which flows wait
+        self.reference = RATE  # what a reference probe measures
         self.names = [f"h{host}" for host in range(len(nics))]
         own = [tuple(info((host, rail), rate) for rail in range(count)) for host, count in enumerate(nics)]
         self.inventories = [msgspec.json.encode(Inventory("", 1, shared, each)).decode() for each in own]
@@ -67,7 +68,7 @@ class Job:
                 self.requests.add(request)
                 self.leader.probe_begun(flow, request)
                 rate, *others = (RATE * each for each in prober(*ends_of(flow)))
-                reference = None if request.reference is None else RATE
+                reference = None if request.reference is None else self.reference
                 probes[request.src].append((request.dst, request.rail, rate, reference, round(self.now * 1e9), *others))
             directive = self.leader.directive
             self.verdicts = [
@@ -183,6 +184,13 @@ def test_a_nic_returns_although_a_busy_partner_holds_its_probes_back() -> None:
 
     assert set(job.run(4.0, healed, sharing(0.1))) == {(1, 0)}
     assert job.run(2.2, healed, sharing(0.3)) == {}
+
+
+def test_a_reference_that_a_starved_agent_has_read_at_once_confirms_no_suspicion() -> None:
+    job = Job([3] * 4, rate=0)
+    job.backlog, job.reference = 0.6, 100 * RATE
+    assert job.run(0.6, all_pairs(4, 3, lambda *ends: 0.1 if (2, 1) in ends else 1.0), real({})) == {}
+    assert any(request.reference is not None for request in job.requests)
 
 
 def test_a_new_leader_finds_the_slow_nics_by_id_and_says_where_no_plan_helps() -> None:

@@ -28,6 +28,8 @@ _log = logging.getLogger(__name__)
 _FILLED_BY_A_PROBE = 250e6  # bytes per second that Python can reliably send
 _NEARLY_FILLED = 0.7  # a NIC of which an agent can send this much is judged by what the agent can send
 _MOST_BURST_GAIN = 3.0  # a reference that is slower still has met a fault
+# An agent that is short of CPU time reads much of a probe at once, which then seems far faster than any flow has been.
+_IMPOSSIBLE_GAIN = 20.0
 _VERY_SLOW = 1e6  # bytes per second, below which the windows for an unknown speed are too short to learn it
 _SLOW_NICS_SHOWN = 64
 _SPEED_CHANGE = 0.02  # of a slow NIC's measured speed, for a new directive
@@ -49,6 +51,7 @@ class Leader:
         self._probing: dict[tuple[str, str, int], AnyFlow] = {}
         self._awaited: dict[tuple[str, str, int], float] = {}  # when the probes without a result yet began
         self._references: deque[float] = deque(maxlen=8)  # the latest, in bytes per second
+        self._fastest = 0.0  # the highest `Monitor.current` so far
         self._budget = ProbeBudget()
         self._now = 0.0
         self._has_planned = published.healing != 0
@@ -79,6 +82,7 @@ class Leader:
         monitor = self.monitor
         if monitor is None:
             return False
+        self._fastest = max(self._fastest, monitor.current)
         verdicts: dict[int, Verdict] = {}
         probes: dict[AnyFlow, Probe] = {}
         for host, report in reports.items():
@@ -223,6 +227,11 @@ class Leader:
             return {}
         self._awaited.pop(key, None)
         self._budget.finish(self._now, flow, rate, others)
+        if reference and self._fastest >= _VERY_SLOW:
+            if rate > _IMPOSSIBLE_GAIN * self._fastest:
+                return {}
+            if reference > _IMPOSSIBLE_GAIN * self._fastest:
+                reference = None
         capacity = float(monitor.capacity[flow.src, rail])
         if not monitor.knows_capacity:
             capacity = self._guess_capacity(reference or 0.0, capacity or monitor.current)
