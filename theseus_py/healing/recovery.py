@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 
 import numpy as np
@@ -178,10 +179,8 @@ class Recovery:
         if self._probing and self._slow_ways(state):
             return False  # plans also underload a NIC on purpose, and a probe has measured this one
         # Plans that spread messages evenly backlog all NICs alike and give no evidence, so eventually raise anyway.
-        blind = (
-            bool(state.underloads)
-            and now - max(state.changed_at, *state.probed_at) >= settings.blind_recovery * backoff
-        )
+        measured_at = max(*state.probed_at, state.still_slow_at if self._seen.has_fast_bursts else -math.inf)
+        blind = bool(state.underloads) and now - max(state.changed_at, measured_at) >= settings.blind_recovery * backoff
         if not blind and not self._is_underloaded(now, state, min(backoff, _MAX_UNDERLOAD_SECONDS)):
             return False
         state.recovered_at = now
@@ -196,7 +195,7 @@ class Recovery:
 
     def _evidence(self, nic: Nic, window: Window) -> float | None:
         """Returns a marked NIC's measured speed in the slower direction in use; None without evidence."""
-        if nic in window.avoided:
+        if nic in window.avoided or (self._seen.has_fast_bursts and not window.busy.any()):
             return None
         return min((window.speed(nic, way) for way in range(2) if window.moved[way][nic] >= _MIN_LOAD), default=None)
 
@@ -222,7 +221,7 @@ class Recovery:
         backoff = state.retry_backoff if weak else state.retry_backoff * settings.backoff_factor_in_use
         # A probe that cannot fill a NIC is no reason to wait, unless even that is slow.
         probed_at = () if self._paths.are_too_fast and not self._slow_ways(state) else state.probed_at
-        if now - max(state.evidence_at, *probed_at, state.changed_at) < backoff:
+        if now - max(state.evidence_at, *probed_at, state.changed_at) < backoff or self._seen.is_idle:
             return False
         state.retry_backoff = min(2 * state.retry_backoff, settings.max_backoff)
         return state.set_health(now, settings.trial if weak else min(1.0, 2 * state.health))
