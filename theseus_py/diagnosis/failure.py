@@ -28,6 +28,7 @@ _DEPARTURE = re.compile(r"rank (\d+) \([^)]*\) (\w+ its communicator|exited with
 _STOPS = (-signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP)
 _SKEW_SECONDS = 0.25  # by which the hosts' reports may be apart
 _TOGETHER_SECONDS = 1.0
+_NOTICED_SECONDS = 30.0  # in which a launcher stops the others after a rank's death
 
 
 class _Failure(NamedTuple):
@@ -50,7 +51,8 @@ def first_failure(evidence: Evidence, held_up: Finding | None = None, since: flo
     failures = [each for each in _failures(job) if each.age <= since]
     if not failures:
         return None
-    # These may have called _exit at their end, so they count only beside a certain failure.
+    # These may have called _exit at their end, so they count only shortly before a certain failure.
+    since = min(since, max(each.age for each in failures) + _NOTICED_SECONDS)
     vanished = (each for each in job.actors if each.process.status is None and not each.main.closed)
     known = {each.actor for each in failures if each.member is None}
     failures += [_Failure(age, a) for a in vanished if a not in known and (age := a.process.ended) and age <= since]
@@ -112,7 +114,10 @@ def _is_crash(failure: _Failure) -> bool:
 
 
 def _precedence(failure: _Failure) -> float:
-    return failure.age + _SKEW_SECONDS * (2 if _is_crash(failure) else failure.member is not None)
+    if failure.member is not None:
+        return failure.age + _SKEW_SECONDS
+    has_vanished = failure.actor.process.ended is not None and failure.actor.process.status is None
+    return failure.age + 2 * _SKEW_SECONDS * (has_vanished or _is_crash(failure))
 
 
 def _is_alike(one: _Failure, first: _Failure) -> bool:
@@ -132,7 +137,7 @@ def _explained(job: Job, first: _Failure, held_up: Finding | None) -> Finding:
         held_up = listed("not_entered", "note", f"{names_of(absent)} has not entered {where}", absent)
     is_stopped = member is None and actor.process.status in _STOPS
     # A kill or a preemption may come during a checkpoint, which looks like a hang.
-    if held_up and (held_up.severity != "note" or not (is_stopped or _is_crash(first))):
+    if held_up and (held_up.severity == "failure" or not (is_stopped or _is_crash(first))):
         return msgspec.structs.replace(held_up, kind="hang", severity="failure", text=f"{held_up.text}; then {what}")
     if held_up:
         what += f"; the job was waiting: {held_up.text}"

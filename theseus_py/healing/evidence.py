@@ -237,7 +237,7 @@ class Evidence:
             self._note_straggler(flows)
             self._note_latest(sent, flows)
         elif number >= FINE:
-            self._note_evenness(self._times[-1], self.capacity.is_evenly_slow(sent))
+            self._note_evenness(self._times[-1], self.capacity.is_evenly_slow(sent / (bursts.busy if bursts else 1)))
         length = 1.0
         if bursts:
             sent, flows = sent / bursts.busy, bursts.without_pauses(flows)

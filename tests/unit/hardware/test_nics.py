@@ -176,7 +176,10 @@ def test_a_link_that_began_low_is_compared_with_its_peers(tmp_path: Path, change
         host = Host(tmp_path / str(number))
         assert not host.after(3, files)
         facts[f"h{number}"] = host.result.facts.encode()
-    assert [(each.kind, each.host) for each in ClusterJudge().take(0, facts, [])] == expected
+    judge = ClusterJudge()
+    assert not judge.take(0, dict.fromkeys(facts, facts["h0"]), [])
+    for now, running in ((10, facts), (20, {"h0": facts["h0"]})):
+        assert [(each.kind, each.host) for each in judge.take(now, running, [])] == expected
 
 
 @pytest.mark.parametrize(

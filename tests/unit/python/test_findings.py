@@ -80,7 +80,8 @@ def test_a_kill_or_a_preemption_during_a_checkpoint_is_not_the_writers_hang(stat
 
 
 def test_a_rank_whose_signal_is_not_known_comes_before_those_that_the_launcher_stops():
-    assert first_failure(ended({5: (1.0, None), 4: (0.9, -15)}).evidence()).ranks == (5,)
+    assert first_failure(ended({5: (1.0, None), 4: (1.1, -15)}).evidence()).ranks == (5,)
+    assert first_failure(ended({5: (3600.0, None), 4: (1.0, -11)}).evidence()).ranks == (4,)
 
 
 def test_a_host_without_power_is_blamed_and_not_the_rank_that_times_out():

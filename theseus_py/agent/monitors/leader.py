@@ -227,7 +227,8 @@ class Leader:
             return {}
         self._awaited.pop(key, None)
         self._budget.finish(self._now, flow, rate, others)
-        if reference and self._fastest >= _VERY_SLOW:
+        # If both are that fast, the flows are slow because of their ranks.
+        if reference and self._fastest >= _VERY_SLOW and min(rate, reference) <= _IMPOSSIBLE_GAIN * self._fastest:
             if rate > _IMPOSSIBLE_GAIN * self._fastest:
                 return {}
             if reference > _IMPOSSIBLE_GAIN * self._fastest:

@@ -54,6 +54,7 @@ class ClusterJudge:
         self._due = 0.0
         self._encoded: Mapping[str, bytes] = {}
         self._facts: dict[str, Facts] = {}
+        self._equipped: dict[str, Facts] = {}  # also of hosts that have finished, or the majority would change
         self._low: list[Finding] = []
         self._found: list[Finding] = []
         self._named: set[_End] = set()
@@ -72,8 +73,10 @@ class ClusterJudge:
         before = self._facts
         changed = {host: _decoded(raw) for host, raw in hosts.items() if raw != self._encoded.get(host)}
         self._encoded, self._facts = hosts, {host: changed.get(host) or before[host] for host in hosts}
-        if hosts.keys() != before.keys() or any(new.devices != before[host].devices for host, new in changed.items()):
-            self._low = list(_below_peers(self._facts))
+        known = self._equipped
+        if new := {host: its for host, its in changed.items() if its.devices != known.get(host, Facts()).devices}:
+            known.update(new)
+            self._low = list(_below_peers(known))
 
     def _losses(self, now: float, hosts: Mapping[str, Facts], known: Iterable[Finding]) -> list[Finding]:
         explained = {(each.host, each.nic) for each in known if each.severity != "note" or each.kind == "shared"}
