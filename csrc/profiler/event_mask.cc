@@ -44,12 +44,12 @@ void EventMask::begin_period(bool wants_steps, int sampled) {
   publish();
 }
 
-// Kernel events would put a host function before each kernel of a graph. And if they were turned off later, NCCL would
-// wait for ever for stamps of the replays.
+// NCCL has read the mask for this call already, so its replays take stamps. All later calls must then take them too, or
+// NCCL would keep looking for stamps that never come.
 void EventMask::capture() {
   const std::lock_guard lock(mutex_);
   capturing_ = kRestingPeriods;
-  times_kernels_ = false;
+  has_graphs_ = true;
   publish();
 }
 
@@ -57,13 +57,13 @@ void EventMask::count_launch(uint64_t now) {
   if (launches_++ % kMostLaunches != 0) return;
   const std::lock_guard lock(mutex_);
   const uint64_t before = std::exchange(counted_at_, now);
-  if (before != 0 && now < before + kLaunchesNs) times_kernels_ = false;
+  if (before != 0 && now < before + kLaunchesNs && !has_graphs_) times_kernels_ = false;
   publish();
 }
 
 void EventMask::stop_timing() {
   const std::lock_guard lock(mutex_);
-  times_kernels_ = false;
+  if (!has_graphs_) times_kernels_ = false;
   publish();
 }
 

@@ -35,6 +35,7 @@ class EventMask {
   std::multiset<int*> masks_;
   std::atomic<bool> times_kernels_{true};
   bool wants_steps_ = false;
+  bool has_graphs_ = false;
   int capturing_ = 0;  // periods
   int resting_ = 0;    // periods
   std::atomic<uint64_t> launches_{0};

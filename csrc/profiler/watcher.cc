@@ -70,6 +70,7 @@ class Watcher {
     if (!knows_communicators()) entry.meeting = Meeting::start(identity);
     if (gpu_.empty()) gpu_ = std::move(gpu);
     begin_period(entry.since_ns);
+    if (!settings::profiler_kernels()) EventMask::instance().stop_timing();
     EventMask::instance().add(mask, identity.version);
     watched_by_slot[slot] = entry.watched.get();
     return slot;

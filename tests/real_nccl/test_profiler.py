@@ -56,8 +56,7 @@ def test_diagnose_names_the_cause_under_stock_nccl(cluster, tmp_path, beside_the
     cluster.until(lambda: "NIC eth1 of host host1" in record.read_text())
     samples = [line for line in map(json.loads, record.read_text().splitlines()) if line["kind"] == "sample"]
     assert all(any(each.get(key) for each in samples) for key in ("steps", "waiting", "host_bytes"))
-    waited_for = [(seconds, rank) for each in samples for rank, _, seconds in each.get("waited_for", ())]
-    assert max(waited_for)[1] == 3, "it has paused"
+    assert not any(each.get("waited_for") for each in samples), "kernels are timed only on request"
 
     cluster.job.processes[4].send_signal(signal.SIGSTOP)
     cluster.until(lambda: culprits(cluster) == [("stopped", [4])])
@@ -68,7 +67,7 @@ def test_a_slow_gpu_is_named_under_stock_nccl(newest):
     if missing():
         pytest.skip(f"{missing()[0]}: install pyroute2 and run as root")
     with Cluster(newest, hosts=1, ranks_per_host=3, rate=None) as cluster:
-        cluster.start("benchmarks.rigs.loops.training", WATCHED, broadcasts=3)
+        cluster.start("benchmarks.rigs.loops.training", WATCHED, {"THESEUS_PROFILER_KERNELS": "1"}, broadcasts=3)
         (cluster.folder / "slow1").write_text("2")
         cluster.until(lambda: "persistently slower" in cluster.said(), 60)
         assert "rank 1 on host host0 is persistently slower" in cluster.said()

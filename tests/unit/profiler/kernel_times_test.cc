@@ -67,9 +67,9 @@ TEST(EventMask, StepsRestOnlyAfterASampleAndNeverInACapture) {
   events.begin_period(true, 100);
   EXPECT_FALSE(mask & kProxyStep);
   events.capture();
-  EXPECT_EQ(mask, kProxyOperation | kProxyStep);
+  EXPECT_EQ(mask, kProxyOperation | kProxyStep | kKernelChannel);
   for (int period = 0; period < 4; ++period) events.begin_period(true, 100);
-  EXPECT_EQ(mask, kProxyOperation);
+  EXPECT_EQ(mask, kProxyOperation | kKernelChannel);
 }
 
 TEST(EventMask, KernelsAreNotTimedWhereThatCouldHarm) {
@@ -83,7 +83,7 @@ TEST(EventMask, KernelsAreNotTimedWhereThatCouldHarm) {
   };
   EXPECT_TRUE(times(23207, false, 1'000'000));
   EXPECT_FALSE(times(23102, false, 1'000'000));
-  EXPECT_FALSE(times(23207, true, 1'000'000));
+  EXPECT_TRUE(times(23207, true, 100'000)) << "a graph has stamps, so all calls need them";
   EXPECT_FALSE(times(23207, false, 100'000));
 }
 
