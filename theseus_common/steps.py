@@ -58,7 +58,7 @@ class Steps:
         self._is_hooked = True
 
         # After a graph break, Dynamo would trace this. The public decorator imports Dynamo, which takes seconds.
-        @torch._disable_dynamo
+        @torch._compile._disable_dynamo
         def count(optimizer: Any) -> None:
             cuda: Any = torch.cuda
             self._is_incomplete |= cuda.is_initialized() and cuda.is_current_stream_capturing()

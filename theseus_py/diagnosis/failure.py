@@ -93,7 +93,7 @@ def _failures(job: Job) -> Iterator[_Failure]:
 
 def _needed(job: Job) -> set[Actor]:
     """Returns the processes that lack a collective which another has entered."""
-    needed = set()
+    needed: set[Actor] = set()
     for communicator in job.communicators.values():
         members = communicator.members.values()
         newest = max((call.request for _, member in members for call in member.calls), default=0)
