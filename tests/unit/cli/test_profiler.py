@@ -17,7 +17,7 @@ def test_watching_changes_no_library(capsys: pytest.CaptureFixture[str]) -> None
     with pytest.raises(SystemExit):
         main(["run", "--watch", "--dry-run", "true"])
     names = {word.partition("=")[0] for word in capsys.readouterr().out.split() if "=" in word}
-    assert names == {"THESEUS_JOB_ID", "THESEUS_DEFAULT_AGENT", "NCCL_PROFILER_PLUGIN"}
+    assert names == {"THESEUS_JOB_ID", "THESEUS_DEFAULT_AGENT", "NCCL_PROFILER_PLUGIN", "PYTHONPATH"}
 
 
 def test_the_users_profiler_is_chained_once() -> None:
