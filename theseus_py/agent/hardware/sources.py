@@ -6,7 +6,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from theseus_py import _core
 from theseus_py.agent.hardware.judges.cluster import Device, Facts
@@ -42,14 +42,15 @@ class Result(NamedTuple):
     facts: Facts = Facts()
 
 
-class Source:
+class Source(Protocol):
     """Its constructor does no I/O."""
 
     def read(self, now: float, job: Job) -> Result:
-        raise NotImplementedError
+        """Takes one reading."""
 
     def close(self) -> None:
         """Releases what it holds."""
+        return
 
 
 class Nics(Source):
