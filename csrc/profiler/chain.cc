@@ -74,9 +74,9 @@ bool Chain::site_is_open() {
   return std::ranges::any_of(members_, [](const auto& each) { return each.second.has_site; });
 }
 
-void Chain::publish(void* context) {
+void Chain::publish() {
   const std::shared_lock lock(mutex_);
-  if (const auto found = members_.find(context); found != members_.end()) found->second.masks->publish();
+  for (const auto& [context, member] : members_) member.masks->publish();
 }
 
 // Under PXN, a proxy raises events with the context and the parent of another process. A profiler does not follow

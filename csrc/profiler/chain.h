@@ -19,6 +19,9 @@ namespace theseus::profiler {
 // The part that is the same for all versions of the interface.
 class Chain {
  public:
+  // Null without a site's profiler. Never destroyed: NCCL's threads may still call while the process ends.
+  static inline std::atomic<Chain*> in_use{nullptr};
+
   // Calls the init of one profiler.
   using Init = std::function<Code(void** context, int* mask)>;
   // Returns the context for NCCL. If the site's init fails, it hears no more of this communicator.
@@ -27,7 +30,7 @@ class Chain {
   HandlePair close(void* context);
   bool site_is_open();
   // Gives NCCL the masks as they are now.
-  void publish(void* context);
+  void publish();
 
   struct Route {
     HandlePair contexts;
@@ -76,7 +79,7 @@ class ChainedPlugin {
     static const Plugin both = [&] {
       own_ = own;
       site_ = site;
-      chain_ = new Chain;
+      Chain::in_use = chain_ = new Chain;
       return Plugin{site->name, init, start, stop, record, finalize};
     }();
     return &both;
@@ -106,7 +109,7 @@ class ChainedPlugin {
     HandlePair made;
     void* const given = std::exchange(parent, route.parents.own);
     (void)own_->start(route.contexts.own, &made.own, event);
-    if (uint64_t{event->kind} == kGroupCall) chain_->publish(context);  // a capture changes our mask
+    if (uint64_t{event->kind} == kGroupCall) chain_->publish();  // a capture changes our mask
     parent = route.parents.site;
     if (route.to_site) (void)site_->start(route.contexts.site, &made.site, event);
     parent = given;
@@ -136,7 +139,7 @@ class ChainedPlugin {
 
   static inline const Plugin* own_ = nullptr;
   static inline const Plugin* site_ = nullptr;
-  static inline Chain* chain_ = nullptr;  // never destroyed: NCCL's threads may still call while the process ends
+  static inline Chain* chain_ = nullptr;
 };
 
 }  // namespace theseus::profiler

@@ -24,9 +24,10 @@ EventMask& EventMask::instance() {
   return mask;
 }
 
-void EventMask::add(int* mask, int version) {
+void EventMask::add(int* mask, int version, int hosts) {
   const std::lock_guard lock(mutex_);
   if (version < kFirstWithSoundStamps) times_kernels_ = false;
+  if (hosts == 1) has_local_calls_ = true;
   masks_.insert(mask);
   publish();
 }
@@ -41,6 +42,14 @@ void EventMask::begin_period(bool wants_steps, int sampled) {
   wants_steps_ = wants_steps;
   if (capturing_ > 0) --capturing_;
   resting_ = resting_ > 0 ? resting_ - 1 : sampled >= kStepsInSample ? kRestingPeriods : 0;
+  publish();
+}
+
+// A captured call with stamps needs a host function in the graph. A collective between hosts waits for one anyway,
+// on the ranks that use the network.
+void EventMask::expect_capture() {
+  const std::lock_guard lock(mutex_);
+  if (has_local_calls_ && !has_graphs_) times_kernels_ = false;
   publish();
 }
 

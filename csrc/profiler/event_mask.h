@@ -14,15 +14,18 @@ class EventMask {
  public:
   static EventMask& instance();
 
-  // `mask` is written until it is removed as often as it was added. `version`: NCCL's.
-  void add(int* mask, int version);
+  // For each communicator. `mask` is written until it is removed as often as it was added. `version`: NCCL's.
+  void add(int* mask, int version, int hosts);
   void remove(int* mask);
 
   // Steps cost too much to follow them all, so their events rest for some periods after one with a sample. They then
   // stay on until the next sample, however long the calls take to run. `sampled`: the steps of the last period.
   void begin_period(bool wants_steps, int sampled);
+  // The program is about to capture a graph.
+  void expect_capture();
   // The program captures a call, whose replays keep the mask.
   void capture();
+  void note_transfer() { has_local_calls_.store(true, std::memory_order_relaxed); }
   void count_launch(uint64_t now);
   void stop_timing();
   // Once off, kernel events stay off: NCCL's counts on the CPU and on the GPU no longer agree.
@@ -36,8 +39,9 @@ class EventMask {
   std::atomic<bool> times_kernels_{true};
   bool wants_steps_ = false;
   bool has_graphs_ = false;
-  int capturing_ = 0;  // periods
-  int resting_ = 0;    // periods
+  std::atomic<bool> has_local_calls_{false};  // that may involve no other host
+  int capturing_ = 0;                         // periods
+  int resting_ = 0;                           // periods
   std::atomic<uint64_t> launches_{0};
   uint64_t counted_at_ = 0;
 };

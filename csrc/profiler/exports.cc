@@ -6,11 +6,13 @@
 #include <mutex>
 #include <string>
 
+#include "base/env.h"
 #include "base/notice.h"
 #include "drivers/nccl/launcher_rank.h"
 #include "drivers/nccl/pat_guard.h"
 #include "drivers/nccl/plugin_library.h"
 #include "profiler/chain.h"
+#include "profiler/event_mask.h"
 #include "profiler/own_events.h"
 #include "profiler/site_profiler.h"
 
@@ -71,6 +73,12 @@ THESEUS_PROFILER_TABLE(12, nullptr)
 
 // Marks this library, so that it does not take itself for the site's profiler.
 int theseusProfiler = 1;
+
+// For theseus_common/captures.py.
+void theseusProfilerExpectCapture() {
+  if (settings::profiler_kernels() == "auto") EventMask::instance().expect_capture();
+  if (Chain* const chain = Chain::in_use) chain->publish();
+}
 }
 
 }  // namespace theseus::profiler

@@ -2,6 +2,7 @@
 // another process. No function fails, since the job must not depend on its profiler.
 #include "profiler/own_events.h"
 
+#include <sys/prctl.h>
 #include <unistd.h>
 
 #include <bit>
@@ -11,6 +12,7 @@
 #include "drivers/nccl/one_rank_guard.h"
 #include "drivers/nccl/pat_guard.h"
 #include "drivers/nccl/plugin_library.h"
+#include "profiler/chain.h"
 #include "profiler/event_mask.h"
 #include "profiler/watcher.h"
 
@@ -121,6 +123,7 @@ Handle follow_call(Watched& watched, uint32_t slot, const AnyEvent& event) {
                                  : static_cast<uint32_t>(parent.request));
     }
     case kTransfer:
+      EventMask::instance().note_transfer();
       watched.enter_transfer(event.transfer.function, event.transfer.type, event.transfer.count, event.transfer.peer);
       return launch_call(watched, event.transfer, 0);
     case kKernelChannel:
@@ -138,7 +141,17 @@ template <class AnyEvent>
   return std::bit_cast<void*>(follow_call(*watched, std::bit_cast<Context>(context).slot, event));
 }
 
+// For each communicator, a thread of NCCL does nothing but look for stamps, with sleeps of 10 us. The last 64 keep
+// their values, so it may sleep longer, and an overwritten one errs by no more than the sleep. A site's profiler may
+// want its events at once.
+void relax_polling() {
+  constexpr uint64_t kTimerSlackNs = 1'000'000;
+  thread_local bool is_decided = false;
+  if (!std::exchange(is_decided, true) && Chain::in_use == nullptr) prctl(PR_SET_TIMERSLACK, kTimerSlackNs);
+}
+
 [[gnu::noinline]] void stop_channel(Handle handle, uint64_t stamp) {
+  relax_polling();
   if (Watched* const watched = watched_in(handle.slot))
     watched->kernels().stop_channel(handle.link - 1, stamp, now_ns());
 }

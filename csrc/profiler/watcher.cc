@@ -1,7 +1,9 @@
 #include "profiler/watcher.h"
 
 #include <dlfcn.h>
+#include <unistd.h>
 
+#include <cstdlib>
 #include <deque>
 #include <map>
 #include <utility>
@@ -45,6 +47,12 @@ std::string pci_address_of_gpu() {
   return told ? address.data() : "";
 }
 
+bool may_time_kernels() {
+  if (settings::profiler_kernels() != "auto") return settings::profiler_kernels() == "on";
+  const char* const process = std::getenv("_THESEUS_ANNOUNCES_CAPTURES");  // theseus_common/captures.py
+  return process != nullptr && process == std::to_string(getpid());
+}
+
 // Only the watch thread uses it.
 class Watcher {
  public:
@@ -70,8 +78,8 @@ class Watcher {
     if (!knows_communicators()) entry.meeting = Meeting::start(identity);
     if (gpu_.empty()) gpu_ = std::move(gpu);
     begin_period(entry.since_ns);
-    if (!settings::profiler_kernels()) EventMask::instance().stop_timing();
-    EventMask::instance().add(mask, identity.version);
+    if (!may_time_kernels_) EventMask::instance().stop_timing();
+    EventMask::instance().add(mask, identity.version, identity.hosts);
     watched_by_slot[slot] = entry.watched.get();
     return slot;
   }
@@ -178,6 +186,7 @@ class Watcher {
   }
 
   const std::string source_ = settings::profiler_flows();
+  const bool may_time_kernels_ = may_time_kernels();
   bool counts_flows_ = true;
   std::map<uint32_t, Entry> entries_;  // by slot
   uint32_t last_slot_ = 0;

@@ -56,7 +56,7 @@ def test_diagnose_names_the_cause_under_stock_nccl(cluster, tmp_path, beside_the
     cluster.until(lambda: "NIC eth1 of host host1" in record.read_text())
     samples = [line for line in map(json.loads, record.read_text().splitlines()) if line["kind"] == "sample"]
     assert all(any(each.get(key) for each in samples) for key in ("steps", "waiting", "host_bytes"))
-    assert not any(each.get("waited_for") for each in samples), "kernels are timed only on request"
+    assert not any(each.get("waited_for") for each in samples), "without PyTorch, kernels are timed only on request"
 
     cluster.job.processes[4].send_signal(signal.SIGSTOP)
     cluster.until(lambda: culprits(cluster) == [("stopped", [4])])

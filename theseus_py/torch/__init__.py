@@ -37,10 +37,12 @@ def register(*, lazily: bool = False) -> None:
 def autoload() -> None:
     """Entry point of group torch.backends. Never raises: an import of torch must not fail because of us."""
     try:
+        from theseus_common.captures import announce_captures
         from theseus_py.progress import follow_optimizers
 
         register(lazily=True)
         follow_optimizers()
+        announce_captures()
     except Exception as error:
         import warnings
 

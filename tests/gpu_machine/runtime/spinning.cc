@@ -10,7 +10,6 @@
 
 #include <cerrno>
 #include <cstdlib>
-#include <ctime>
 #include <utility>
 
 #include "gpu_machine/runtime/lookup.h"
@@ -69,16 +68,6 @@ int sched_yield() noexcept {
   gpu_machine::failures = {};
   ptx::park_proxy();
   return 0;
-}
-
-// NCCL's profiler thread looks for the kernels' time stamps every 10 us at most. They keep their values meanwhile.
-int nanosleep(const timespec* time, timespec* left) {
-  static const auto next = gpu_machine::next_definition(nanosleep, "nanosleep");
-  constexpr timespec kParked{0, 5'000'000};
-  const bool polls = time->tv_sec == 0 && time->tv_nsec > 1'000 && time->tv_nsec <= 16'000 &&
-                     gpu_machine::is_code_of_nccl(__builtin_return_address(0)) &&
-                     gpu_machine::yield_microseconds() != 0;
-  return next(polls ? &kParked : time, left);
 }
 
 ssize_t recv(int socket, void* data, size_t bytes, int flags) {

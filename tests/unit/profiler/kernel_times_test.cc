@@ -59,7 +59,7 @@ TEST_F(KernelStamps, TheTransfersOfAKernelAreOneCall) {
 TEST(EventMask, StepsRestOnlyAfterASampleAndNeverInACapture) {
   EventMask events;
   int mask = 0;
-  events.add(&mask, 23207);
+  events.add(&mask, 23207, 2);
   for (int period = 0; period < 8; ++period) {
     events.begin_period(true, 0);
     EXPECT_TRUE(mask & kProxyStep);
@@ -76,7 +76,7 @@ TEST(EventMask, KernelsAreNotTimedWhereThatCouldHarm) {
   const auto times = [](int version, bool captures, uint64_t ns_between_launches) {
     EventMask events;
     int mask = 0;
-    events.add(&mask, version);
+    events.add(&mask, version, 2);
     if (captures) events.capture();
     for (uint64_t launch = 1; launch < 50'000; ++launch) events.count_launch(launch * ns_between_launches);
     return (mask & kKernelChannel) != 0;
@@ -85,6 +85,21 @@ TEST(EventMask, KernelsAreNotTimedWhereThatCouldHarm) {
   EXPECT_FALSE(times(23102, false, 1'000'000));
   EXPECT_TRUE(times(23207, true, 100'000)) << "a graph has stamps, so all calls need them";
   EXPECT_FALSE(times(23207, false, 100'000));
+}
+
+TEST(EventMask, OnlyGraphsBetweenHostsGetStamps) {
+  for (const int hosts : {1, 2}) {
+    EventMask events;
+    int mask = 0;
+    events.add(&mask, 23207, 4);
+    events.add(&mask, 23207, hosts);
+    EXPECT_TRUE(mask & kKernelChannel);
+    events.expect_capture();
+    EXPECT_EQ((mask & kKernelChannel) != 0, hosts > 1);
+    events.note_transfer();
+    events.expect_capture();
+    EXPECT_FALSE(mask & kKernelChannel);
+  }
 }
 
 }  // namespace

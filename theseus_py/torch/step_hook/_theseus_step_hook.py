@@ -1,4 +1,4 @@
-"""Counts the optimizers' steps in a Python that lacks Theseus.
+"""Follows the optimizers' steps and the captures of CUDA graphs in a Python that lacks Theseus.
 
 `theseus run` appends this folder to PYTHONPATH, where torch finds the entry point. Unlike a sitecustomize, that hides
 none of the user's files, and runs nothing in a process without torch.
@@ -19,5 +19,6 @@ def autoload() -> None:
             assert spec is not None
             sys.modules[spec.name] = importlib.util.module_from_spec(spec)
         importlib.import_module("theseus_common.steps").steps.hook_optimizers()
+        importlib.import_module("theseus_common.captures").announce_captures()
     except Exception as error:
-        warnings.warn(f"Theseus cannot count the optimizer's steps: {error}", stacklevel=2)
+        warnings.warn(f"Theseus cannot follow PyTorch's steps and graphs: {error}", stacklevel=2)
