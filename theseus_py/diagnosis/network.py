@@ -60,8 +60,13 @@ def listed_of(monitor: Mapping[str, Any]) -> list[Listed]:
 
 
 def cause_finding(cause: Cause) -> Finding | None:
-    """Returns None for a cause that is only worth a note: it is still being probed, or it may be mere congestion."""
-    if cause.open or not (cause.avoidable or cause.kind in ("unsure", "host")):
+    """Returns None for a cause that is only worth a note.
+
+    It is still being probed, has too many suspects to act on, or may be mere congestion between healthy NICs.
+    """
+    is_broken_path = cause.kind == "path" and cause.avoidable and cause.health == 0
+    is_located = cause.kind == "unsure" and (len(cause.nics) <= 2 or cause.health == 0)
+    if cause.open or not (is_broken_path or is_located or cause.kind == "host"):
         return None
     facts = {"nics": [_facts(each) for each in cause.nics], "health": cause.health}
     return Finding("slow_link", cause_text(cause), facts=facts)

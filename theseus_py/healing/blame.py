@@ -114,9 +114,9 @@ class Window:
     unverified: frozenset[Nic] = frozenset()
     questions: tuple[Nic, ...] = ()  # the destinations whose traffic decides that, the most telling first
 
-    def speed(self, nic: Nic, way: int) -> float:
-        """Returns a lower bound on a NIC's speed in one direction."""
-        return min(float(self.at_least[way][nic]), _BURST * float(self.moved[way][nic]))
+    def speed(self, nic: Nic, way: int, *, at_once: bool = False) -> float:
+        """Returns a lower bound on a NIC's speed in one direction. `at_once`: its flows are taken to overlap."""
+        return min(float((self.at_most if at_once else self.at_least)[way][nic]), _BURST * float(self.moved[way][nic]))
 
     @property
     def unexplained(self) -> tuple[AnyFlow, ...]:

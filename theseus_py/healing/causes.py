@@ -67,6 +67,7 @@ class _Case:
     users: set[Nic] = field(default_factory=set)  # its partners in slow flows, whose ranks no probe can excuse
     is_host: bool = False  # all NICs of its host are slow, and not because of their partners
     alike: set[Nic] = field(default_factory=set)  # if all are slow, they and the partners that may be at fault instead
+    is_recovering: bool = False  # it was named, has been faster since, and has not stayed slow again
     turn_at: float = math.inf  # when its turn to be examined began
 
 
@@ -143,7 +144,7 @@ class Causes:
                 self._ask_other_way(now, nic, health, marked)
             else:  # it has recovered, or needs a new proof
                 del self.named[nic]
-                self._cases[nic] = _Case(now)
+                self._cases[nic] = _Case(now, is_recovering=True)
                 self._paths.forget(nic)
         for nic in self._in_turn(now, unnamed):
             self._examine(now, nic, marked[nic], marked)
@@ -196,6 +197,7 @@ class Causes:
         paths, case = self._paths, self._cases[nic]
         slow = [self._slow((nic, way), health) for way in range(2)]
         firm = [{partner: each for partner, each in its.items() if each.is_firm} for its in slow]
+        case.is_recovering &= not any(each.is_lasting or each.probes for its in firm for each in its.values())
         panel = paths.panel(nic, marked)
         if paths.are_too_fast and self._is_slow_both_ways(nic, slow):
             self.named[nic], case.proof, case.since = (0, 1), (0, 1), now
@@ -357,7 +359,7 @@ class Causes:
         """Groups the marked NICs that are not named with the partners that may be at fault instead."""
         done: set[Nic] = set(self.named)
         for nic, health in sorted(marked.items()):
-            if nic in done:
+            if nic in done or self._cases[nic].is_recovering:
                 continue
             if (peer := self._paths.cabled_to(nic)) is not None:
                 done.add(peer)

@@ -197,10 +197,12 @@ class Evidence:
         """Passes on a span's slow flows, and what the NICs on slow paths carried."""
         window, paths, now = self._looks[number], self._paths, self._times[-1]
         age = now - self._times[max(0, len(self._times) - 2 - self._limits.spans[number][0])]
+        # A short span may lie inside one burst.
+        is_in_bursts = self._bursts[number] or any(each and each.is_fast for each in self._bursts)
         for (src, dst), (rate, *outrun) in zip(map(self._path, window.pairs), window.details, strict=True):
             if whole[dst] and paths.is_telling((src, dst)):  # other senders may have filled an unwatched NIC
                 speeds = float(window.at_most[0][src]), float(window.at_most[1][dst])
-                if self._bursts[number] and min(speeds) >= SLOWER:
+                if is_in_bursts and min(speeds) >= SLOWER:
                     continue
                 # A faster flow excuses no NIC if it may have run at another time, or if all flows are slow.
                 if self._bursts[number] or self._expected[number][src] < _FAR_BELOW_USUAL * self.capacity.usual:

@@ -197,7 +197,9 @@ class Recovery:
         """Returns a marked NIC's measured speed in the slower direction in use; None without evidence."""
         if nic in window.avoided or (self._seen.has_fast_bursts and not window.busy.any()):
             return None
-        return min((window.speed(nic, way) for way in range(2) if window.moved[way][nic] >= _MIN_LOAD), default=None)
+        # The other NICs' bursts, with which it is compared, are measured in the same way.
+        ways = (way for way in range(2) if window.moved[way][nic] >= _MIN_LOAD)
+        return min((window.speed(nic, way, at_once=self._seen.has_fast_bursts) for way in ways), default=None)
 
     def _raise_if_steady(self, now: float, state: NicState) -> bool:
         """Raises health to 1 after one steady period, or to the measured value after two."""

@@ -247,6 +247,14 @@ def test_a_link_is_a_finding_once_its_probes_are_done_and_a_trunk_is_a_note() ->
     assert not congested.findings and any("is congested or slow" in line for line in congested.lines())
 
 
+@pytest.mark.parametrize(("kind", "nics"), [("path", 2), ("unsure", 4)])
+def test_a_path_between_healthy_nics_and_a_list_of_suspects_are_notes_unless_nothing_gets_through(kind, nics):
+    ends = tuple(Place(str(host), f"h{host}", "eth0", f"10.0.0.{host}") for host in range(nics))
+    slow, dead = (judge(Evidence((), causes=(Cause(kind, left, ends, avoidable=True),))) for left in (0.1, 0.0))
+    assert not slow.findings and any("carries 10%" in note for note in slow.notes)
+    assert [each.kind for each in dead.findings] == ["slow_link"]
+
+
 def test_what_was_not_examined_is_said() -> None:
     lines = list(judge(Evidence((), unwatched="THESEUS_HEALING is off")).lines())
     assert lines[-1] == "Note: the NICs were not examined: THESEUS_HEALING is off."
