@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from typing import Any
 
 import torch
@@ -121,6 +122,34 @@ def moe(run: Run) -> None:
         return _backward(all_to_all_single_autograd(output, sent, received, world), x)
 
     run.train(expert, backward)
+
+
+def _with_pauses(run: Run, model: nn.Module, evaluated: nn.Module | None) -> None:
+    def backward(step: int) -> Tensor:
+        if step % 15 == 0 and evaluated is not None:
+            with torch.no_grad():
+                for batch in range(12):
+                    evaluated(_batch(run, batch, 0)).sum().item()
+        if step % 40 == 0:
+            if dist.get_rank() == 0:
+                time.sleep(8)  # for a checkpoint on a slow disk
+            dist.barrier()
+        x = _batch(run, step, dist.get_rank())
+        return _backward(model(x), x)
+
+    run.train(model, backward)
+
+
+def ddp_with_pauses(run: Run) -> None:
+    """Rank 0 evaluates alone, and writes checkpoints."""
+    model = _blocks(run)
+    _with_pauses(run, nn.parallel.DistributedDataParallel(model), model if dist.get_rank() == 0 else None)
+
+
+def fsdp_with_pauses(run: Run) -> None:
+    """All ranks evaluate, and rank 0 writes checkpoints."""
+    model = _sharded(_blocks(run), init_device_mesh(run.device.type, (dist.get_world_size(),)))
+    _with_pauses(run, model, model)
 
 
 def graph(run: Run) -> None:
