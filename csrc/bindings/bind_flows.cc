@@ -45,6 +45,7 @@ py::list rows_of(const FlowPageReader& page) {
     const py::dict row = row_of(flow);
     const auto rail = static_cast<size_t>(flow.rail);
     row["nic"] = rail < contents.rails.size() ? contents.rails[rail].nic : 0;
+    row["detour_gains"] = flow.detour_gains;
     rows.append(row);
   }
   return rows;
@@ -116,6 +117,7 @@ void bind_flows(py::module_& module) {
            py::arg("fd"))
       .def("head", &head_of)
       .def("counters", &counters_of)
+      .def("higher_levels", &FlowPageReader::higher_levels)
       .def("read", &rows_of);
   module.def("flow_page_fd", &flow_page_fd);
   module.def("nic_rate", &nic_rate, py::arg("host"), py::arg("rail"), py::arg("incoming"));

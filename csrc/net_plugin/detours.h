@@ -13,6 +13,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <optional>
+#include <utility>
 #include <vector>
 
 #include "transport/path_set.h"
@@ -74,6 +75,8 @@ class Detours {
   bool active() const { return active_; }
   // Whether an own path is slow, but the detour has measured slower still.
   bool withdrawn() const { return !forced_ && episode_.windows < episode_.retry_at_window; }
+  // The own paths whose detour has measured clearly faster since the last call.
+  PathSet take_gains() { return std::exchange(episode_.gains, 0); }
   // The fraction of the data that a path should carry.
   double share(size_t path) const { return paths_[path].share; }
   // The bytes of a message for each path, in their order. `usable` is not empty.
@@ -115,6 +118,12 @@ class Detours {
     uint32_t deliveries = 0;
     double byte_ns = 0;  // the sum of the times that its bytes were in flight
   };
+  // Of a slow path's share, beyond what its rate has shown.
+  struct Growth {
+    double rate = 0;  // at its last rise
+    int steps = 0;    // since then
+    int pause = 0;    // windows
+  };
   struct Path {
     PathRecords shared;
     uint64_t posted = 0;  // bytes
@@ -128,6 +137,7 @@ class Detours {
     PathJudge judge = {};
     double reference = 0;  // the latest
     uint64_t verdicts_seen = 0;
+    Growth growth = {};
     double share = 0;
     double delay_ns = 0;  // the mean of its last window
     double saved = 0;     // bytes that were too few for a part
@@ -149,7 +159,9 @@ class Detours {
     double detour_rate = 0;  // of the own NICs' connections, in the last span
     uint32_t largest_message = 0;
     int windows = 0;
-    int slower_spans = 0;  // in a row
+    int slower_spans = 0;  // this and the next: in a row
+    int faster_spans = 0;
+    PathSet gains = 0;
     size_t withdrawals = 0;
     int retry_at_window = 0;
     // Of the current span.
@@ -175,6 +187,7 @@ class Detours {
   double reference_for(size_t index, const Window& window, uint64_t now) const;
   void publish(size_t index, bool was_slow, uint64_t now);
   bool keeps_up(size_t index) const;
+  bool may_grow(size_t index, const RateBounds& rate);
   void retry_unused_spares(uint64_t now);
   void consider_probe(uint64_t now);
   void end_probe(uint64_t now);

@@ -31,6 +31,7 @@ constexpr size_t kMostDoublings = 6;
 constexpr double kSlowerDetour = 0.9;
 constexpr uint64_t kSpanWindows = 4;
 constexpr int kSlowerSpans = 2;
+constexpr double kFasterDetour = 1.1;     // for as many spans, before the job is told of a gain
 constexpr uint64_t kSettlingWindows = 3;  // after which a rate no longer shows a detour's effect
 constexpr int kWithdrawnWindows = 64;
 // A single dip may be another connection's padding, so the first withdrawal only measures the slow path again.
@@ -38,6 +39,12 @@ constexpr int kFirstWithdrawnWindows = 8;
 // Where round trips limit the rate, a path delivers whatever share it is given. So while a slow path takes about as
 // long as a healthy one, its share grows by this factor.
 constexpr double kLoadGrowth = 1.1;
+// In short calls, an overloaded path seems to keep up for long, since detours wait behind the other NICs' own data. So
+// near the rate that it had under its whole load, growth pauses once some steps of it have not raised that rate.
+constexpr double kNearLimit = 1.25;
+constexpr double kRaisedRate = 1.05;
+constexpr int kFutileGrowths = 3;
+constexpr int kGrowthPauseWindows = 24;
 // In case a recovery still goes unseen, every detour ends after this many windows over its speed. Finding a slow path
 // again takes at most about a hundredth of that time.
 constexpr double kDetourWindows = 500;
@@ -194,7 +201,7 @@ void Detours::close_window(size_t index, uint64_t now) {
   path.delay_ns = window.byte_ns / static_cast<double>(window.bytes);
   const double grown = std::min(kLoadGrowth * path.judge.speed(), 1.0);
   path.judge.add(rate, path.reference);
-  if (was_slow && active_ && !std::isinf(rate.most) && keeps_up(index)) path.judge.raise_to(grown);
+  if (was_slow && active_ && !std::isinf(rate.most) && may_grow(index, rate)) path.judge.raise_to(grown);
   if (was_slow && path.reference == 0) path.judge.assume(1);
   if (probe_.path == index) ++probe_.windows;
   if (has_queued(window) || probe_.path == index) path.shared.path->loaded_at_ns = now;
@@ -224,6 +231,19 @@ bool Detours::keeps_up(size_t index) const {
   return std::ranges::any_of(paths_, [&](const Path& other) {
     return other.share > 0 && !other.judge.slow() && paths_[index].delay_ns <= kLoadGrowth * other.delay_ns;
   });
+}
+
+bool Detours::may_grow(size_t index, const RateBounds& rate) {
+  Growth& growth = paths_[index].growth;
+  const RateBounds usual = paths_[index].judge.rate();
+  const double limit = paths_[index].shared.path->direct_rate;
+  if (usual.least > kNearLimit * limit || kNearLimit * usual.most < limit) growth = {};
+  if (growth.pause > 0 && --growth.pause > 0) return false;
+  if (rate.least > kRaisedRate * growth.rate) growth = {.rate = rate.least};
+  if (!keeps_up(index)) return false;
+  const bool has_stalled = kNearLimit * rate.least < growth.rate;  // as in a pause of the process, which shows no limit
+  if (!has_stalled && ++growth.steps > kFutileGrowths) growth = {.pause = kGrowthPauseWindows};
+  return growth.pause == 0;
 }
 
 // The median of the other NICs, so that neither a faster one nor a second slow one decides.
@@ -298,6 +318,13 @@ void Detours::judge_detour() {
   if (has_only_short_messages()) episode.bytes = episode.busy_ns = 0;
   if (episode.busy_ns < kSpanWindows * timing_.window_ns) return;
   episode.detour_rate = per_second(std::exchange(episode.bytes, 0), std::exchange(episode.busy_ns, 0));
+  const bool is_comparable = direct_rate() > 0 || (troubled_ & own_) != 0;
+  // The slow path may have become faster since it was alone.
+  double alone = direct_rate();
+  for_paths(slow_own() & ~troubled_, [&](size_t path) { alone = std::max(alone, paths_[path].judge.rate().least); });
+  const bool is_faster = is_comparable && episode.detour_rate > kFasterDetour * alone;
+  episode.faster_spans = is_faster ? std::min(episode.faster_spans + 1, kSlowerSpans) : 0;
+  if (episode.faster_spans == kSlowerSpans) episode.gains = slow_own();
   episode.slower_spans = episode.detour_rate < kSlowerDetour * direct_rate() ? episode.slower_spans + 1 : 0;
   if (episode.slower_spans < kSlowerSpans) return;
   episode.slower_spans = 0;

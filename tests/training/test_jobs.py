@@ -24,10 +24,10 @@ def assert_as_the_references(job, programs):
         assert differences(job.steps(program), expected[program.name], program.tolerance) == [], program
 
 
-def avoided_nics(job):
-    """Those that the report says the traffic has moved off."""
+def healed_nics(job):
+    """Those that the report says the traffic has moved off, with a measured gain."""
     report = job.report()
-    return {(each.host, each.nic) for each in report.faults if each.avoided} if report else set()
+    return {(each.host, each.nic) for each in report.faults if each.healed} if report else set()
 
 
 def test_fsdp_and_2d_layouts_through_a_slow_nic():
@@ -38,7 +38,7 @@ def test_fsdp_and_2d_layouts_through_a_slow_nic():
         job.on_gpus(script_of(fsdp, *others))
         job.until(lambda: len(job.steps(fsdp)) >= 12, limit=300)
         job.bed.cap(1, 1, 0.125)
-        job.until(lambda: ("host1", "eth1") in avoided_nics(job), limit=200)
+        job.until(lambda: ("host1", "eth1") in healed_nics(job), limit=200)
         found_at = len(job.steps(fsdp))
         before = job.bed.bytes()[1]
         job.until(lambda: len(job.steps(fsdp)) >= found_at + SLOW_STEPS, limit=300)

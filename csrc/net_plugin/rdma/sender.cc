@@ -210,6 +210,7 @@ void RdmaSender::poll() {
   for_paths(busy, [&](size_t path) { measure(path, now, is_watched); });
   if (staging_ != nullptr || unreleased_slots_ != 0) poll_staging(now);
   detours_->review(now, unfinished_ > 0 || unreleased_slots_ != 0);
+  if (detoured_) for_paths(detours_->take_gains(), [&](size_t path) { ++paths_[path]->meter.flow().detour_gains; });
   if (detours_->wanted() != wanted_ || detours_->active() != detoured_) update_lanes();
   if (!waiting_.empty()) send_waiting();
   if (wanted_ != ports_.own) send_padding();

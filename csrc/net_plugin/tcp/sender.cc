@@ -121,6 +121,7 @@ void TcpSender::Channel::review(uint64_t now) {
   }
   detours.set_troubled(troubled, now);
   detours.review(now, is_measuring);
+  for_paths(detours.take_gains(), [&](size_t index) { ++paths[index].port->flow().detour_gains; });
   if (detours.active() != was_active) log_detour("the path to " + paths[0].port->route().describe(), detours);
   send_padding();
   measure_at_ns = now + kMeasureNs;

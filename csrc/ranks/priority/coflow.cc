@@ -5,6 +5,7 @@
 #include "base/rdma/fabric_classes.h"
 #include "ranks/priority/coflow_place.h"
 #include "ranks/priority/job_level.h"
+#include "transport/rail/flow_page.h"
 
 namespace theseus {
 
@@ -124,6 +125,7 @@ Status configure_coflows(const PipelineShape& shape, int classes, CoflowOrder or
 
 void set_job_level(int level, int levels) {
   job_level.store({level, levels}, std::memory_order_relaxed);
+  describe_higher_levels(static_cast<uint32_t>(levels - 1 - level));
   changed();
   use(priorities_set);
 }

@@ -78,6 +78,7 @@ FlowSnapshot snapshot_of(const FlowCounters& flow) {
   one.backlogged_bytes = value(flow.backlogged_bytes);
   one.backlogged_ports = value(flow.backlogged_ports);
   one.suspect = value(flow.suspect);
+  one.detour_gains = value(flow.detour_gains);
   one.rescued_messages = value(flow.rescued_messages);
   one.rescued_bytes = value(flow.rescued_bytes);
   return one;

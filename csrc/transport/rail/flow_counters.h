@@ -29,7 +29,8 @@ struct alignas(64) FlowCounters {
   std::atomic<uint64_t> rescued_messages{0};  // of this rail that went over another
   std::atomic<uint64_t> rescued_bytes{0};
   NicId peer_nic = 0;
-  uint64_t reserved[4] = {};
+  std::atomic<uint64_t> detour_gains{0};  // how often the net plugin has measured its detour to be faster
+  uint64_t reserved[3] = {};
   std::atomic<uint64_t> bytes{0};         // handed to the kernel, headers included
   std::atomic<uint64_t> acknowledged{0};  // of them, by the peer's kernel
   std::atomic<uint64_t> messages{0};      // handed over whole
@@ -99,6 +100,7 @@ struct FlowSnapshot {
   uint64_t suspect = 0;
   uint64_t rescued_messages = 0;
   uint64_t rescued_bytes = 0;
+  uint64_t detour_gains = 0;
 };
 FlowSnapshot snapshot_of(const FlowCounters& flow);
 

@@ -119,6 +119,10 @@ void describe_rails(const std::vector<RailDescription>& rails) {
   page->rails.store(known, std::memory_order_release);
 }
 
+void describe_higher_levels(uint32_t levels) {
+  if (FlowPage* const page = table().page) page->higher_levels = levels;
+}
+
 Result<FlowPageReader> FlowPageReader::open(int fd) {
   Result<ReadOnlyPage<FlowPage>> page = read_sealed_page<FlowPage>(fd, kFlowPageName);
   if (!page.ok()) return page.status();

@@ -25,9 +25,9 @@ struct FlowPage {
   uint32_t version;
   uint32_t row_bytes;
   uint32_t pid;
-  std::atomic<uint32_t> rows;   // in use
-  std::atomic<uint32_t> rails;  // of this process; 0: no data has crossed a network yet
-  uint32_t reserved;
+  std::atomic<uint32_t> rows;               // in use
+  std::atomic<uint32_t> rails;              // of this process; 0: no data has crossed a network yet
+  std::atomic<uint32_t> higher_levels;      // of LEVELLER, above the job's own
   char identity[FlowCounters::kNameBytes];  // host_identity(), in the form that its peers' rows have
   char host[FlowCounters::kNameBytes];
   struct Rail {
@@ -54,6 +54,7 @@ struct RailDescription {
 };
 // Says what rails this process has.
 void describe_rails(const std::vector<RailDescription>& rails);
+void describe_higher_levels(uint32_t levels);
 // At most FlowCounters::kNameBytes - 1 bytes; different identities stay different.
 std::string shorten_identity(const std::string& identity);
 
@@ -75,6 +76,7 @@ class FlowPageReader {
   // What the agent needs in every window, without the strings. For each row: backlogged_bytes, backlogged_ns,
   // rescued_bytes and suspect.
   std::vector<uint64_t> counters() const;
+  uint32_t higher_levels() const { return page_->higher_levels; }
 
  private:
   explicit FlowPageReader(ReadOnlyPage<FlowPage> page) : page_(std::move(page)) {}

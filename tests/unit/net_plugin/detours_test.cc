@@ -45,6 +45,7 @@ class Host {
     double time = 0;      // over that of healthy NICs
     double detoured = 0;  // this and the next: over the job's bytes
     double padding = 0;
+    int gains = 0;
   };
   // A burst of long messages takes 5 ms at 400 Gbit/s.
   Outcome run(int steps, uint32_t message_bytes = kMessageBytes, uint64_t window = 4) {
@@ -67,7 +68,7 @@ class Host {
     }
     const double bytes = 2.0 * steps * static_cast<double>(burst) * message_bytes,
                  all = bytes * static_cast<double>(shape_.busy);
-    return {outcome_.time * rate / bytes, outcome_.detoured / all, outcome_.padding / all};
+    return {outcome_.time * rate / bytes, outcome_.detoured / all, outcome_.padding / all, outcome_.gains};
   }
 
   std::array<double, kMaxPaths> health = {};
@@ -109,6 +110,7 @@ class Host {
     for (; !sender.copies.empty() && sender.copies[0].done_ns <= now; sender.copies.pop_front())
       write(sender, sender.copies[0].path, sender.copies[0].message, sender.copies[0].bytes);
     sender.detours.review(now, sender.done < sender.posted);
+    outcome_.gains += sender.detours.take_gains() != 0 ? 1 : 0;
     for (; const auto path = sender.detours.needs_padding(); outcome_.padding += kMessageBytes)
       write(sender, *path, UINT64_MAX, kMessageBytes);
   }
@@ -195,6 +197,20 @@ TEST(Detours, ASlowNicKeepsItsShareAndGetsTheRestBack) {
         host.run(5);
         EXPECT_EQ(host.run(2).detoured, 0);
       }
+    }
+  }
+}
+
+TEST(Detours, ShortCallsDoNotOverloadASlowNic) {
+  for (const size_t nics : {2, 4, 8}) {
+    for (const double health : {0.5, 0.1}) {
+      Host host({.nics = nics});
+      host.run(2);
+      host.health[1] = health;
+      host.run(2);
+      host.burst = 16;
+      const auto count = static_cast<double>(nics);
+      EXPECT_LT(host.run(200, kMessageBytes, 8).time, 1.1 * count / (count - 1 + health)) << nics << " " << health;
     }
   }
 }
@@ -317,6 +333,16 @@ TEST(Detours, ShortMessagesBetweenBurstsChangeNoVerdict) {
   for (int step = 0; step < 5; ++step) {
     host.run(10, 32 << 10, 1);
     EXPECT_LT(host.run(1).time, 1.1 * 4 / 3.1);
+  }
+}
+
+TEST(Detours, OnlyAFasterOneCountsAsAGain) {
+  for (const double copy_cost : {0, 1, 2}) {
+    Host host({});
+    host.copy_cost = copy_cost;
+    EXPECT_EQ(host.run(5).gains, 0);
+    host.health[1] = 0.5;
+    EXPECT_EQ(host.run(20).gains > 0, copy_cost == 0) << copy_cost;
   }
 }
 

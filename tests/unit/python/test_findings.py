@@ -179,3 +179,10 @@ def test_what_the_host_knows_replaces_the_monitors_suspicions(known, is_slow):
     claims = Findings(slow=[its, other], causes=[{"nics": [its]}, {"nics": [other]}])
     left = changed(claims, slow=[its] * is_slow + [other], causes=claims.causes[1:])
     assert findings.unexplained(claims, {"B": "b"}, NetworkEvents()) == left
+
+
+def test_a_low_priority_explains_slow_paths_but_no_dead_path_and_no_proven_nic():
+    found = [{"kind": kind, "health": left} for kind, left in (("path", 0.1), ("path", 0.0), ("host", 0.1))]
+    claims = Findings(slow=[{"host": "B", "nic": "eth1"}], causes=found)
+    for yields, causes in ((False, claims.causes), (True, claims.causes[1:])):
+        assert FindingList().unexplained(claims, {}, NetworkEvents(), yields=yields) == changed(claims, causes=causes)

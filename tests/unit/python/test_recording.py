@@ -101,7 +101,7 @@ class Story:
         self.lines = []
         self.found = Findings(True, rate=1.25e9, log_id=1)
         self.heals = -1
-        self.relieved = ()
+        self.relieved = self.gained = ()
         self.began = {}
         self.hosts = {host: [rank + 1] for rank, host in enumerate("abc")}  # their processes
         self.regroup("world")
@@ -126,7 +126,15 @@ class Story:
                     )
                     narrator.take(
                         host,
-                        Pulse(f"node-{host}", START, 0, processes, (Nic("eth0"), Nic("eth1")), relieved=self.relieved),
+                        Pulse(
+                            f"node-{host}",
+                            START,
+                            0,
+                            processes,
+                            (Nic("eth0"), Nic("eth1")),
+                            relieved=self.relieved,
+                            gained=self.gained,
+                        ),
                         self.now,
                     )
                 narrator.name_hosts(members)
@@ -178,6 +186,10 @@ def test_only_a_nic_whose_traffic_has_moved_is_said_to_be_avoided():
     assert story.run(5) == [("slow", "node-b", "eth1")]
     story.relieved = (7,)
     assert story.run(5) == [("network", "node-b", "eth1")]
+    story.gained = (8,)
+    assert story.run(5) == []
+    story.gained = (7,)
+    assert story.run(5) == [("healed", "node-b", "eth1")]
 
 
 def test_a_detour_that_nothing_measures_is_not_called_healed():

@@ -21,6 +21,13 @@ FlowPageReader::Contents read_own_page() {
   return reader->read();
 }
 
+TEST(FlowPage, ShowsTheLevelsAboveTheJobs) {
+  for (const uint32_t levels : {3, 0}) {
+    describe_higher_levels(levels);
+    EXPECT_EQ(FlowPageReader::open(flow_page_fd())->higher_levels(), levels);
+  }
+}
+
 // A reader sees whose page it is, and what was counted, by the peer's host and rail.
 TEST(FlowPage, ShowsWhatWasCounted) {
   describe_rails({{11, "eth0", "10.0.0.1", 25'000'000, false}, {12, "eth1", "10.0.1.1", 0, true}});

@@ -11,12 +11,19 @@ from theseus_py.agent.recording.samples import Budget
 from theseus_py.finding import VERDICT_KINDS, WAIT_KINDS, Finding, Key, worst_first
 from theseus_py.record import Event
 
-__all__ = ["FindingList"]
+__all__ = ["LOW_PRIORITY", "FindingList", "may_be_congestion"]
 
+LOW_PRIORITY = Finding("low_priority", "note", "some paths are slow while LEVELLER gives other jobs a higher priority")
 _CLEARED = {False: "resolved", True: "the job has recovered from this"}
 _RETELL_SECONDS = 30.0
 _COST_CHANGE = 1.5
 _INHERITED_SECONDS = 30.0  # in which a new leader's analyses may find again what the last one has told
+
+
+def may_be_congestion(cause: Mapping[str, Any]) -> bool:
+    """Whether other jobs' traffic in the fabric could explain a cause. Two suspects may share a cable."""
+    is_in_fabric = cause["kind"] in ("path", "trunk") or (cause["kind"] == "unsure" and len(cause["nics"]) > 2)
+    return bool(is_in_fabric and cause["health"] > 0)
 
 
 class FindingList:
@@ -85,8 +92,13 @@ class FindingList:
         is_other = told.severity != finding.severity or (finding.severity == "failure" and told.text != finding.text)
         return is_other or (most > _COST_CHANGE * least and time >= at + _RETELL_SECONDS)
 
-    def unexplained(self, found: Findings, names: Mapping[str, str], told: NetworkEvents) -> Findings:
-        """Returns the monitor's claims without those that a shared or a faulty NIC explains."""
+    def unexplained(
+        self, found: Findings, names: Mapping[str, str], told: NetworkEvents, *, yields: bool = False
+    ) -> Findings:
+        """Returns the monitor's claims without those that a shared or a faulty NIC explains.
+
+        A job that `yields` to others may meet them anywhere in the network.
+        """
         if not (found.slow or found.causes):
             return found
         of_nics = [each for each in (*self.current, *self._latest.values()) if each.nic]
@@ -98,6 +110,8 @@ class FindingList:
             return names.get(nic["host"], ""), nic.get("nic", "")
 
         def is_explained(cause: Mapping[str, Any]) -> bool:
+            if yields and may_be_congestion(cause):
+                return True
             hosts = (place(each)[0] for side in cause.get("sides", ()) for each in side)
             return not (known.isdisjoint(map(place, cause.get("nics", ()))) and crowded.isdisjoint(hosts))
 

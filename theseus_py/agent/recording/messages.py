@@ -51,6 +51,7 @@ class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     file: str = ""  # the name of its record, unless that cannot be written
     hardware: bytes = b""  # its encoded Facts (hardware/judges/cluster.py)
     spans: bytes = b""  # the rows of stragglers/timeline.py
+    gained: tuple[int, ...] = ()  # the ids of any host's slow NICs around which its detours have measured faster
 
     @property
     def is_sending(self) -> bool:

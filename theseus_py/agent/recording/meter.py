@@ -24,6 +24,7 @@ __all__ = ["Meter"]
 
 _MOST_ENDED = 64  # processes whose pages are kept
 _TIMED_SECONDS = 30.0  # without a timed call, after which the flows tell how long a process waits
+_YIELD_SECONDS = 20.0  # for which the monitor's suspicions may outlast a low level
 _PACE_READINGS = 8
 _FLOWS_PER_READ = 256  # with more flows, the pages are read less often
 _LEARN_SECONDS = 1.0, 5.0  # the first process is looked at within this time, and a successor within that
@@ -36,28 +37,36 @@ class _Flows:
         self._page = None
         with contextlib.suppress(TheseusError):  # of another build
             self._page = None if descriptor is None else _core.FlowPage(descriptor)
-        self._before: list[tuple[int, int]] = []
+        self._before: list[tuple[int, int, int]] = []
         self._read_at = 0.0
         self.nics: list[NicInfo] = []
         self.count = 0
+        self.gained: set[int] = set()  # the NICs at both ends of flows whose detours have just measured faster
         self.sent = self.backlogged = 0.0  # bytes per second, and the share of the time of the busiest flow
+
+    @property
+    def has_low_level(self) -> bool:
+        return self._page is not None and self._page.higher_levels() > 0
 
     def read(self, now: float) -> Counter[int]:
         """Returns the bytes sent since the last read, by NIC id."""
         sent: Counter[int] = Counter()
         if self._page is None:
             return sent
-        rows, backlogged_ns = self._page.read(), 0
+        rows, backlogged_ns, self.gained = self._page.read(), 0, set()
         if not self.nics or len(rows) != self.count:
             self.nics = nics_of(self._page.head())
         # Rows keep their places.
-        for row, before in zip(rows, [*self._before, *[(0, 0)] * len(rows)], strict=False):
+        for row, before in zip(rows, [*self._before, *[(0, 0, 0)] * len(rows)], strict=False):
             sent[row["nic"]] += max(0, row["bytes"] - before[0])
             backlogged_ns = max(backlogged_ns, row["backlogged_ns"] - before[1])
+            if row["detour_gains"] > before[2]:
+                self.gained |= {row["nic"], row["peer_nic"]}
         if self._read_at:
             self.sent = sent.total() / (now - self._read_at)
             self.backlogged = backlogged_ns / 1e9 / (now - self._read_at)
-        self._before, self._read_at, self.count = [(row["bytes"], row["backlogged_ns"]) for row in rows], now, len(rows)
+        self._before = [(row["bytes"], row["backlogged_ns"], row["detour_gains"]) for row in rows]
+        self._read_at, self.count = now, len(rows)
         return sent
 
 
@@ -148,6 +157,7 @@ class Meter:
         self._ended: deque[_Watched] = deque(maxlen=_MOST_ENDED)
         self._ended_failures = 0
         self._has_crashed = False
+        self._yields_until = 0.0
         self._measured_at = time.monotonic()
 
     def follow(self, clients: Iterable[Client]) -> None:
@@ -232,6 +242,8 @@ class Meter:
         if self._rounds % (1 + sum(each.flows.count for each in watched) // _FLOWS_PER_READ) == 0:
             for each in watched:
                 self.last_bytes.update(each.flows.read(now))
+        if any(each.flows.has_low_level for each in watched):
+            self._yields_until = now + _YIELD_SECONDS
         self._nic_bytes += self.last_bytes
         lists = [each.flows.nics for each in watched]
         if lists != self._nic_lists and any(lists):
@@ -252,6 +264,15 @@ class Meter:
         if new:
             self._paces.append((now, self.steps_in_all))
         self._measured_at = now
+
+    @property
+    def yields(self) -> bool:
+        """Whether LEVELLER has lately put other jobs first."""
+        return self._measured_at < self._yields_until
+
+    def gained(self, slow: Iterable[int]) -> tuple[int, ...]:
+        """Returns those of the slow NICs around which the net plugin has just measured a gain."""
+        return tuple(nic for nic in slow if any(nic in each.flows.gained for each in self._watched.values()))
 
     def first_client(self) -> Client | None:
         """Returns the process with the lowest rank that can print news."""

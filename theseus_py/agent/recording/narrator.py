@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from datetime import datetime, timezone
 from statistics import median
 
@@ -165,6 +166,7 @@ class Narrator:
         `heals` is as in a pulse, for this host and newer.
         """
         maps = {heals, *(pulse.heals for pulse in self.fresh(now).values())} if found.published else set()
+        found = replace(found, gained={nic for pulse in self.fresh(now).values() for nic in pulse.gained})
         events = self.network.events(time, found, self.names, self._speeds(now, found), maps)
         return self._told(time, events) if writes else []
 

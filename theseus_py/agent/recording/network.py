@@ -41,10 +41,13 @@ class Findings:
     log_id: int = 0
     is_unjudged: bool = False  # traffic avoids the slow NICs in a way whose gain nothing measures
     relieved: Collection[int] = ()  # the same for single NICs, by their counters
+    gained: Collection[int] = ()  # the NICs around which the net plugin has measured a gain
 
     def outcome_of(self, nic: int, heals: Collection[int]) -> str:
         """Returns "healed", "avoided" or nothing. `heals` has the maps whose plans have won."""
-        return "healed" if self.healing in heals else "avoided" if self.is_unjudged or nic in self.relieved else ""
+        if self.healing in heals or nic in self.gained:
+            return "healed"
+        return "avoided" if self.is_unjudged or nic in self.relieved else ""
 
 
 @dataclass

@@ -25,6 +25,7 @@ from theseus_py.agent.ipc.wire import Packer
 from theseus_py.agent.peers.channel import Address, Kind
 from theseus_py.agent.raft.members import Members
 from theseus_py.agent.recording.file import RecordFile, new_path, shared_file
+from theseus_py.agent.recording.findings import LOW_PRIORITY, may_be_congestion
 from theseus_py.agent.recording.history import History
 from theseus_py.agent.recording.in_use import avoids, healing_map, is_unjudged, schedules_of
 from theseus_py.agent.recording.messages import Lines, Mark, Message, Names, Over, Pulse, Tell
@@ -164,13 +165,15 @@ class Recorder:
         before, self._schedules = self._schedules, self._schedules_in_use()
         is_news = before != self._schedules or self._pulses % _SCHEDULES_AGAIN in (0, 2, 4)
         findings, facts = self._hardware.report(self._own_name, [nic.name for nic in meter.nics if meter.sent_by(nic)])
+        if meter.yields and any(map(may_be_congestion, self.findings().causes)):
+            findings += (LOW_PRIORITY,)
         pulse = Pulse(
             self.name, self._history.last, self._names.digest, meter.processes,
             tuple(Nic(each.name, each.rate) for each in meter.nics), meter.steps, meter.sent,
             healing_map(agent.rank_reports(), self.findings()), troubles, self._schedules if is_news else None,
             meter.earlier_steps, self._own_relieved(), findings=findings, hardware=facts.encode(),
             counted_steps=meter.counted_steps, failures=meter.failures, succeeded=meter.has_succeeded,
-            spans=meter.spans,
+            spans=meter.spans, gained=meter.gained(self.findings().published),
             file=self._file.path.name if self._is_open and self._file and not self._problem() else "",
         )  # fmt: skip
         self._send({*agent.members.voters, agent.host}, pulse)
@@ -424,7 +427,7 @@ class Recorder:
 
     def _unexplained(self, found: Findings) -> Findings:
         narrator = self._narrator
-        return narrator.findings.unexplained(found, narrator.names, narrator.network)
+        return narrator.findings.unexplained(found, narrator.names, narrator.network, yields=self._meter.yields)
 
     def _share_names(self, now: float) -> None:
         self._narrator.name_hosts(self._addresses)
