@@ -66,7 +66,10 @@ def under_nccl(rate: float, quick: bool) -> Iterator[Result]:
         yield Result(name, 100 * stock / healthy, 97, "% of NCCL's own transport", at_least=True)
         bed.cap(1, 2, 0.1)
         seconds(1)
-        yield Result("a NIC of four at a tenth", 100 * healthy / seconds(calls), 70, "% of healthy", at_least=True)
+        before, slowed = bed.bytes()[1], seconds(calls)
+        sent = [now.sent - then.sent for then, now in zip(before, bed.bytes()[1], strict=True)]
+        yield Result("a NIC of four at a tenth", 100 * healthy / slowed, 70, "% of healthy", at_least=True)
+        yield Result("its part of the bytes", sent[2] / sum(sent) * (NICS - 0.9) / 0.1, None, "x its due")
         bed.cap(1, 2, 1.0)
         bed.set_link(1, 2, "silent")
         seconds(1)
