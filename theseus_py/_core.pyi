@@ -298,7 +298,7 @@ class FlowPage:
     # One row for each (rail, peer NIC): identity and host of the peer, rail, nic, peer_nic, bytes (handed over),
     # acknowledged (of them, by the peer's kernel), messages, backlogged_ns, backlogged_bytes (acknowledged meanwhile:
     # goodput is backlogged_bytes / backlogged_ns), backlogged_ports (now), suspect (ports that avoid the rail now),
-    # rescued_messages, rescued_bytes (that went over another rail)
+    # rescued_messages, rescued_bytes (that went over another rail), detour_gains (as in flow_counters.h)
     def read(self) -> list[dict[str, Any]]: ...
 
 def flow_page_fd() -> int: ...

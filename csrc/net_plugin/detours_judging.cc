@@ -238,11 +238,13 @@ bool Detours::may_grow(size_t index, const RateBounds& rate) {
   const RateBounds usual = paths_[index].judge.rate();
   const double limit = paths_[index].shared.path->direct_rate;
   if (usual.least > kNearLimit * limit || kNearLimit * usual.most < limit) growth = {};
-  if (growth.pause > 0 && --growth.pause > 0) return false;
+  if (growth.pause > 0) --growth.pause;
+  if (growth.pause > 0) return false;
   if (rate.least > kRaisedRate * growth.rate) growth = {.rate = rate.least};
   if (!keeps_up(index)) return false;
   const bool has_stalled = kNearLimit * rate.least < growth.rate;  // as in a pause of the process, which shows no limit
-  if (!has_stalled && ++growth.steps > kFutileGrowths) growth = {.pause = kGrowthPauseWindows};
+  if (!has_stalled) ++growth.steps;
+  if (growth.steps > kFutileGrowths) growth = {.pause = kGrowthPauseWindows};
   return growth.pause == 0;
 }
 

@@ -109,7 +109,7 @@ class ChainedPlugin {
     HandlePair made;
     void* const given = std::exchange(parent, route.parents.own);
     (void)own_->start(route.contexts.own, &made.own, event);
-    if (uint64_t{event->kind} == kGroupCall) chain_->publish();  // a capture changes our mask
+    if (uint64_t{event->kind} == kGroupCall && event->group.captured) chain_->publish();  // it has changed our mask
     parent = route.parents.site;
     if (route.to_site) (void)site_->start(route.contexts.site, &made.site, event);
     parent = given;

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from unit.python.test_diagnosis import pairs
 
-from theseus_py.agent.recording.findings import FindingList
+from theseus_py.agent.recording.findings import FindingList, low_priority_notes
 from theseus_py.agent.recording.messages import Process, Pulse
 from theseus_py.agent.recording.network import Findings, NetworkEvents
 from theseus_py.agent.recording.watchdog import Watchdog
@@ -186,3 +186,9 @@ def test_a_low_priority_explains_slow_paths_but_no_dead_path_and_no_proven_nic()
     claims = Findings(slow=[{"host": "B", "nic": "eth1"}], causes=found)
     for yields, causes in ((False, claims.causes), (True, claims.causes[1:])):
         assert FindingList().unexplained(claims, {}, NetworkEvents(), yields=yields) == changed(claims, causes=causes)
+
+
+def test_the_note_on_a_low_priority_names_the_slow_path():
+    ends = [{"host": host, "host_name": host, "nic": "eth0", "address": "eth0"} for host in "ab"]
+    (note,) = low_priority_notes({"kind": "path", "health": left, "nics": ends} for left in (0.0, 0.1))
+    assert "from eth0 of host a to eth0 of host b carries 10%" in note.text and "LEVELLER" in note.text

@@ -6,24 +6,34 @@ from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
+import msgspec
+
 from theseus_py.agent.recording.network import Findings, NetworkEvents
 from theseus_py.agent.recording.samples import Budget
+from theseus_py.diagnosis.evidence import Cause
+from theseus_py.diagnosis.network import cause_text
 from theseus_py.finding import VERDICT_KINDS, WAIT_KINDS, Finding, Key, worst_first
 from theseus_py.record import Event
 
-__all__ = ["LOW_PRIORITY", "FindingList", "may_be_congestion"]
+__all__ = ["FindingList", "low_priority_notes"]
 
-LOW_PRIORITY = Finding("low_priority", "note", "some paths are slow while LEVELLER gives other jobs a higher priority")
 _CLEARED = {False: "resolved", True: "the job has recovered from this"}
 _RETELL_SECONDS = 30.0
 _COST_CHANGE = 1.5
 _INHERITED_SECONDS = 30.0  # in which a new leader's analyses may find again what the last one has told
 
 
-def may_be_congestion(cause: Mapping[str, Any]) -> bool:
+def _may_be_congestion(cause: Mapping[str, Any]) -> bool:
     """Whether other jobs' traffic in the fabric could explain a cause. Two suspects may share a cable."""
     is_in_fabric = cause["kind"] in ("path", "trunk") or (cause["kind"] == "unsure" and len(cause["nics"]) > 2)
     return bool(is_in_fabric and cause["health"] > 0)
+
+
+def low_priority_notes(causes: Iterable[Mapping[str, Any]]) -> tuple[Finding, ...]:
+    """Returns what replaces these causes in a job that yields. A level proves nothing: it can outlast a rival."""
+    texts = [cause_text(msgspec.convert(each, Cause)) for each in causes if _may_be_congestion(each)]
+    reason = "the job is below LEVELLER's top level, so other jobs may be the cause"
+    return tuple(Finding("low_priority", "note", f"{text}; {reason}") for text in texts[:1])
 
 
 class FindingList:
@@ -110,7 +120,7 @@ class FindingList:
             return names.get(nic["host"], ""), nic.get("nic", "")
 
         def is_explained(cause: Mapping[str, Any]) -> bool:
-            if yields and may_be_congestion(cause):
+            if yields and _may_be_congestion(cause):
                 return True
             hosts = (place(each)[0] for side in cause.get("sides", ()) for each in side)
             return not (known.isdisjoint(map(place, cause.get("nics", ()))) and crowded.isdisjoint(hosts))

@@ -267,7 +267,7 @@ class Meter:
 
     @property
     def yields(self) -> bool:
-        """Whether LEVELLER has lately put other jobs first."""
+        """Whether the job has lately been below LEVELLER's top level."""
         return self._measured_at < self._yields_until
 
     def gained(self, slow: Iterable[int]) -> tuple[int, ...]:

@@ -25,7 +25,7 @@ from theseus_py.agent.ipc.wire import Packer
 from theseus_py.agent.peers.channel import Address, Kind
 from theseus_py.agent.raft.members import Members
 from theseus_py.agent.recording.file import RecordFile, new_path, shared_file
-from theseus_py.agent.recording.findings import LOW_PRIORITY, may_be_congestion
+from theseus_py.agent.recording.findings import low_priority_notes
 from theseus_py.agent.recording.history import History
 from theseus_py.agent.recording.in_use import avoids, healing_map, is_unjudged, schedules_of
 from theseus_py.agent.recording.messages import Lines, Mark, Message, Names, Over, Pulse, Tell
@@ -165,8 +165,8 @@ class Recorder:
         before, self._schedules = self._schedules, self._schedules_in_use()
         is_news = before != self._schedules or self._pulses % _SCHEDULES_AGAIN in (0, 2, 4)
         findings, facts = self._hardware.report(self._own_name, [nic.name for nic in meter.nics if meter.sent_by(nic)])
-        if meter.yields and any(map(may_be_congestion, self.findings().causes)):
-            findings += (LOW_PRIORITY,)
+        if meter.yields:
+            findings += low_priority_notes(with_names(self.findings().causes, self.names))
         pulse = Pulse(
             self.name, self._history.last, self._names.digest, meter.processes,
             tuple(Nic(each.name, each.rate) for each in meter.nics), meter.steps, meter.sent,
