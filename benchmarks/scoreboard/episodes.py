@@ -11,7 +11,17 @@ from benchmarks.rigs.steps import Program, Step
 from benchmarks.rigs.training import Training, script_of
 from benchmarks.scoreboard.board import COLUMNS, ROWS, STACKS, Setup
 from benchmarks.scoreboard.judge import Fault, healed_share, steps_until_back, steps_until_relieved
-from benchmarks.scoreboard.measure import HOST, START_SECONDS, JobError, Load, advance, set_nic, shares_since, used_nic
+from benchmarks.scoreboard.measure import (
+    HOST,
+    START_SECONDS,
+    JobError,
+    Load,
+    advance,
+    bytes_since,
+    set_nic,
+    shares_since,
+    used_nic,
+)
 
 # In bits per second. With eight ranks on a few cores, faster NICs wait for the emulator, and a half slows nothing.
 RATE = 20e6
@@ -43,7 +53,7 @@ class Episode:
 class Course:
     """What a program did.
 
-    shares: of each NIC while all were healthy, when a step took `seconds`
+    shares: of each NIC while all were healthy, when a step took `seconds` and all NICs carried `step_bytes`
     nic: the one with the faults
     saturated: the share of the time in which no core was idle
     """
@@ -51,6 +61,7 @@ class Course:
     steps: list[Step]
     shares: list[float]
     seconds: float = 0.0
+    step_bytes: float = 0.0
     nic: int = 0
     episodes: dict[str, Episode] = field(default_factory=dict)
     saturated: float = 0.0
@@ -79,7 +90,8 @@ class Driver:
         sent = sum(now.sent - then.sent for then, now in zip(old, self._job.bed.bytes()[HOST], strict=True))
         if sent < steps * _LEAST_STEP_BYTES:
             raise JobError(f"{self._program.name} has sent {sent} bytes over the NICs, so its data took another way")
-        return Course(self._job.steps(self._program), shares_since(self._job, old), self._last_seconds())
+        step_bytes = sum(bytes_since(self._job, old)) / steps
+        return Course(self._job.steps(self._program), shares_since(self._job, old), self._last_seconds(), step_bytes)
 
     def through(self, faults: Sequence[str], nccl: Course) -> Course:
         """Ends early if the load does not come back, which would hide the next fault. Raises JobError."""

@@ -62,6 +62,12 @@ class Verdict:
         return self.healed and self.back and self.same_bits and not self.left_early
 
 
+def _left_early(ours: Course, nccl: Course) -> bool:
+    """Padding on other NICs lowers a NIC's share too, but only a detour takes bytes from it."""
+    padded = max(1.0, ours.step_bytes / nccl.step_bytes) if nccl.step_bytes else 1.0
+    return padded * ours.shares[ours.nic] < RELIEVED * nccl.shares[ours.nic]
+
+
 def verdict_of(column: str, ours: Course | None, nccl: Course | None) -> Verdict | None:
     """Returns None if a measurement is missing."""
     if not ours or not nccl or column not in ours.episodes or len(nccl.steps) < len(ours.steps):
@@ -82,7 +88,7 @@ def verdict_of(column: str, ours: Course | None, nccl: Course | None) -> Verdict
         f"{median(times[-HEALED_STEPS:]):.2f}" if times else "-",
         "CPU" if ours.saturated > MOST_SATURATED else "",
     ]
-    return Verdict(healed, back, same_bits, ours.shares[ours.nic] < RELIEVED * healthy, words)
+    return Verdict(healed, back, same_bits, _left_early(ours, nccl), words)
 
 
 def tell(name: str, course: Course) -> None:

@@ -101,10 +101,15 @@ def set_nic(job: Training, nic: int, fault: Fault) -> None:
     job.bed.cap(HOST, nic, 1 if fault.link_down else fault.nic)
 
 
+def bytes_since(job: Training, old: Sequence[Traffic]) -> list[int]:
+    """Returns what each NIC of HOST has carried, in both directions."""
+    both = zip(old, job.bed.bytes()[HOST], strict=True)
+    return [now.sent + now.received - then.sent - then.received for then, now in both]
+
+
 def shares_since(job: Training, old: Sequence[Traffic]) -> list[float]:
     """Returns for each NIC of HOST its part of that host's bytes, in both directions."""
-    both = zip(old, job.bed.bytes()[HOST], strict=True)
-    carried = [now.sent + now.received - then.sent - then.received for then, now in both]
+    carried = bytes_since(job, old)
     return [each / (sum(carried) or 1) for each in carried]
 
 

@@ -73,6 +73,13 @@ def test_every_step_needs_the_bits_of_nccl():
     assert not verdict_of("half", course, NCCL).same_bits
 
 
+@pytest.mark.parametrize(("nccl_load", "has_left"), [(0.5, False), (0.875, True)], ids=["padding", "a detour"])
+def test_a_low_share_before_the_fault_counts_only_if_the_nic_has_lost_bytes(nccl_load, has_left):
+    course = course_of(lambda speeds: speeds[-1] / 2)
+    nccl = replace(NCCL, step_bytes=4 * 2 * nccl_load * 2**20)
+    assert verdict_of("half", course, nccl).left_early == has_left
+
+
 def test_a_job_whose_data_avoids_the_nics_is_refused():
     job = ScriptedJob(lambda speeds: 1)
     job.bytes = lambda: [[Traffic(0, 0)] * 4] * 2
