@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from theseus_py.healing.blame import BUSY, FULL, Flows, Vector
+from theseus_py.healing.blame import BUSY, FULL, Flows, Indices, Vector
 from theseus_py.healing.capacity import MIN_BACKLOG, Capacity, upper_quartile
 from theseus_py.healing.verdict import FINE, SLOWER, STEADY, WINDOW_SECONDS, Limits
 
@@ -36,6 +36,14 @@ class Bursts(NamedTuple):
         return flows._replace(backlogged=np.minimum(flows.backlogged / self.busy, 1.0), load=load)
 
 
+def fast_senders(sent: Vector, windows: int, capacity: Capacity) -> Indices:
+    """Returns the NICs with much traffic in a span of so many windows, if they are fast and most of all; else none."""
+    moved, summed, longest = sent
+    nics = np.flatnonzero((np.minimum(summed, longest) > 0) & (moved * windows * WINDOW_SECONDS >= _FAST_BYTES))
+    are_fast = capacity.are_most(len(nics)) and upper_quartile(moved[nics] / longest[nics]) >= _FAST_RATE
+    return nics if are_fast else nics[:0]
+
+
 def bursts_in(sent: Vector, span: int, limits: Limits, capacity: Capacity) -> Bursts | None:
     """Takes a span's `blame.totals`. Returns None if it has no pauses, or too little traffic to leave them out.
 
@@ -45,13 +53,11 @@ def bursts_in(sent: Vector, span: int, limits: Limits, capacity: Capacity) -> Bu
     busy, windows = float(longest.max()), limits.spans[span][0]
     if not 0 < busy < FULL:
         return None
-    measured = np.minimum(summed, longest) > 0
-    nics = np.flatnonzero(measured & (moved * windows * WINDOW_SECONDS >= _FAST_BYTES))
-    if capacity.are_most(len(nics)) and upper_quartile(moved[nics] / longest[nics]) >= _FAST_RATE:
+    if len(nics := fast_senders(sent, windows, capacity)):
         return Bursts(busy, min(span, FINE), True, upper_quartile(moved[nics] / summed[nics]))
     # A slower network needs as much busy time for a threshold as in a job that never pauses (history.py).
     grades = [grade for grade in (STEADY, FINE) if busy * windows >= BUSY * limits.spans[grade][0]]
-    nics = np.flatnonzero(measured & (longest >= MIN_BACKLOG * busy))
+    nics = np.flatnonzero((summed > 0) & (longest >= MIN_BACKLOG * busy))
     if busy < BUSY and grades and capacity.are_most(len(nics)):
         return Bursts(busy, grades[-1], False, upper_quartile(moved[nics] / summed[nics]))
     return None

@@ -4,7 +4,7 @@ Plans avoid a NIC as soon as it is the likely cause, because waiting costs more 
 the other causes are ruled out, all in one direction: it is slow with its whole panel of partners, so that it is not the
 network; they are fast with others, so that it is not they; and probes are slow too, or the host's other NICs are fast,
 so that it is not a rank. A ring gives a NIC only one partner in each direction, so where probes cannot fill it, there
-is a second proof: it alone has become slow, in both directions at once.
+is a second proof: it alone is slow, in both directions (outlier.py).
 """
 
 from __future__ import annotations
@@ -21,12 +21,13 @@ from theseus_py.healing.blame import Indices, Nic
 from theseus_py.healing.paths import AGAIN_SECONDS, MARGIN, STARVED, End, Path, Paths, Reading, path_of
 
 SURVEY_SECONDS = 6.0  # a question that is still open by then is reported as such, and probed less often
+# Suspects are listed only after this long if another NIC is named, or if they are no slower than on a busy machine.
+_DOUBT_SECONDS, _MILD = 20.0, 0.6
 _WITNESSES = 2
 _EXAMINED = 8  # the cases that are examined at a time, which bounds the work of a step and its probes
 _ALIKE = 1 / 3  # NICs behind one bottleneck get at least this part of each other's speed
 _NOISE = 0.02  # of a NIC's speed, in any measurement
 _SAME = 0.85  # measurements of one bottleneck reach this part of the best one
-_TOGETHER_SECONDS = 1.0  # the flows that one fault slows are seen within this time
 _STALL_SECONDS = 2.5  # a flow that has not been slow again for this long had only stalled
 _LEAST_SHARE = 0.11  # of a full NIC, which the best of several probes gets beside one flow of the job
 
@@ -68,6 +69,7 @@ class _Case:
     is_host: bool = False  # all NICs of its host are slow, and not because of their partners
     alike: set[Nic] = field(default_factory=set)  # if all are slow, they and the partners that may be at fault instead
     is_recovering: bool = False  # it was named, has been faster since, and has not stayed slow again
+    is_doubtful: bool = False  # another NIC has been named meanwhile, whose fault disturbs the whole job
     turn_at: float = math.inf  # when its turn to be examined began
 
 
@@ -122,7 +124,7 @@ class Causes:
     def _nics_of(self, host: int) -> list[Nic]:
         return [(host, rail) for rail in np.flatnonzero(self._ids[host]).tolist()]
 
-    def update(self, now: float, marked: Mapping[Nic, float]) -> None:
+    def update(self, now: float, marked: Mapping[Nic, float], outliers: Collection[Nic] = ()) -> None:
         """Sets `found`, `probes` and `witnesses` from the latest measurements."""
         for nic in sorted(self._cases.keys() - marked.keys()):
             del self._cases[nic]
@@ -137,6 +139,9 @@ class Causes:
             self._cases[nic].lowest = min(self._cases[nic].lowest, health)
             if self._paths.cabled_to(nic) is not None:
                 self.named.pop(nic, None)  # no measurement can tell the ends of a cable apart
+            elif nic in outliers:
+                self.named[nic] = self._cases[nic].proof = 0, 1
+                self._cases[nic].since = now
             elif nic not in self.named:
                 unnamed.add(nic)
             elif ways := self._slow_ways(nic, health, marked):
@@ -199,9 +204,6 @@ class Causes:
         firm = [{partner: each for partner, each in its.items() if each.is_firm} for its in slow]
         case.is_recovering &= not any(each.is_lasting or each.probes for its in firm for each in its.values())
         panel = paths.panel(nic, marked)
-        if paths.are_too_fast and self._is_slow_both_ways(nic, slow):
-            self.named[nic], case.proof, case.since = (0, 1), (0, 1), now
-            return
         for way in range(2):
             if self._is_proven((nic, way), slow[way], panel, marked) and not self.is_whole_host(nic, health, marked):
                 self.named[nic], case.proof, case.since = (way,), (way,), now
@@ -281,29 +283,6 @@ class Causes:
         # Only flows can measure such a NIC, and only the host's other NICs can show that its ranks are fast.
         return self._paths.are_too_fast and self._has_fast_ranks(nic[0], marked) and witnessed > 1
 
-    def _is_slow_both_ways(self, nic: Nic, slow: list[dict[Nic, Reading]]) -> bool:
-        """Whether a flow to one host and a flow from another have become equally slow together, and no others have.
-
-        A congested link or a slow partner would slow other flows too, and a late rank does not slow what it receives.
-        """
-        repeated = (
-            [
-                (partner[0], each)
-                for partner, each in its.items()
-                if each.measured_at > each.since and each.is_used and partner not in self.named
-            ]
-            for its in slow
-        )
-        for (target, out), (source, back) in itertools.product(*repeated):
-            least, most = sorted((out.speeds[0], back.speeds[1]))
-            if target != source and least > _SAME * most and abs(out.since - back.since) < _TOGETHER_SECONDS:
-                since, known = min(out.at, back.at) - _TOGETHER_SECONDS, {nic, *self.named}
-                others = (each for path, each in self._paths.readings.items() if known.isdisjoint(path))
-                return len(self._nics_of(nic[0])) > 1 and not any(
-                    each.used_at > max(since, each.since) for each in others
-                )
-        return False
-
     def _has_fast_ranks(self, host: int, marked: Collection[Nic]) -> bool:
         return self._shared and any(nic not in marked for nic in self._nics_of(host))
 
@@ -366,16 +345,12 @@ class Causes:
                 yield Cause("unsure", tuple(sorted((nic, peer))), min(health, marked.get(peer, 1.0)))
                 continue
             case = self._cases[nic]
-            if case.rivals is None:  # as for an inherited mark, which may be due to any other on its network
-                rivals = {other for other in marked if other != nic and self._paths.connects(nic, other)}
-                is_explained = not rivals.isdisjoint(self.named)
-                rivals |= self._paths.peers(nic)
-                if not rivals and now - case.since < AGAIN_SECONDS:
-                    continue  # the hosts have yet to tell a new leader who the partners are
-            else:
-                rivals, is_explained = case.rivals - self.named.keys(), case.partners <= self.named.keys()
-            if is_explained:
+            case.is_doubtful |= bool(self.named)
+            if case.rivals is None or case.partners <= self.named.keys():
+                continue  # not measured, like an inherited mark, or explained
+            if (case.is_doubtful or health > _MILD) and now - case.since < _DOUBT_SECONDS:
                 continue
+            rivals = case.rivals - self.named.keys()
             if case.is_host and len(rivals) != 1:
                 kind, nics = "host", case.alike
             else:

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from theseus_py.healing.blame import (
     BUSY,
+    FULL,
     Direction,
     Flows,
     Indices,
@@ -25,9 +26,10 @@ from theseus_py.healing.blame import (
     look,
     totals,
 )
-from theseus_py.healing.bursts import PAUSE_SECONDS, Bursts, bursts_in
-from theseus_py.healing.capacity import Capacity
+from theseus_py.healing.bursts import PAUSE_SECONDS, Bursts, bursts_in, fast_senders
+from theseus_py.healing.capacity import Capacity, upper_quartile
 from theseus_py.healing.history import stride_of
+from theseus_py.healing.outlier import Outlier
 from theseus_py.healing.paths import MARGIN, Path, Paths
 from theseus_py.healing.verdict import FINE, FLOW_COLUMNS, NIC_COLUMNS, SLOWER, STEADY, Guidance, Limits, Verdict
 
@@ -90,12 +92,13 @@ class Evidence:
         self._witnesses: Sequence[Nic] = ()
         self.current = 0.0  # the bytes per second that the faster NICs last reached, while the usual speed is unknown
         self._marked: Mapping[Nic, float] = {}  # before this window
+        self.outlier = Outlier(rails, limits.spans[0][0])
+        self._shortest: tuple[Vector, Flows, NDArray[np.bool_]] | None = None  # this window's tables, if any
         # The estimated health of slow NICs: those that are certainly at fault, and those that are tied with another.
         self.suspects: dict[Nic, float] = {}
         self.ties: dict[Nic, float] = {}
         self.rivals: dict[Nic, frozenset[Nic]] = {}
         self.verified: set[Nic] = set()  # the suspects and ties that no other traffic can excuse
-        self.ongoing: set[Nic] = set()  # the suspects that are slow in the shortest span too
         self.ways: dict[Nic, set[int]] = {}  # the directions in which they are slow
         # The fewest NICs that explain the flows which failover avoids, beyond the marked ones.
         self.avoided: frozenset[Nic] = frozenset()
@@ -169,7 +172,7 @@ class Evidence:
         for nic, serial in self._watched.items():
             whole[nic] = serial <= answered
         self.suspects, self.ties, self.rivals, self.ways = {}, {}, {}, {}
-        self.verified, self.ongoing = set(), set()
+        self.verified, self._shortest = set(), None
         for number, (windows, _) in enumerate(self._limits.spans):
             # The hosts' windows are not in step with the leader's, so a small job looks twice as often as they do.
             stride = stride_of(windows) // (2 if len(self._ids) <= _FEW_HOSTS else 1)
@@ -182,6 +185,29 @@ class Evidence:
         if self.is_idle and self.has_fast_bursts:  # the next burst may be over before a new question is answered
             self._asked = {nic: at + 1 for nic, at in self._asked.items()}
         self._guide(marked, self.guidance.epoch)
+
+    def find_outlier(self, at: float, named: Iterable[Nic]) -> dict[Nic, float]:
+        """Follows `add`, with a time that includes pauses. Returns the speed of a NIC that flows prove faulty."""
+        self.outlier.questions = []
+        if self._shortest is None or self.capacity.is_given:
+            return {}
+        sent, flows, whole = self._shortest
+        if not len(senders := fast_senders(sent, self._limits.spans[0][0], self.capacity)):
+            return {}
+        if upper_quartile(sent[0, senders] / sent[2, senders]) < SLOWER * self.capacity.usual:
+            return {}  # most NICs are slow, so none explains all
+        indices = [host * self._ids.shape[1] + rail for host, rail in named]
+        found = self.outlier.take(at, sent, flows, senders, whole, indices)
+        self._guide(self._marked, self.guidance.epoch)
+        return found
+
+    def _drop_stalls(self, flows: Flows, bursts: Bursts) -> None:
+        """Forgets the slow flows that have just been fast, or a few stalls would add up to a slow path."""
+        if stalled := [path for path, each in self._paths.readings.items() if not each.probes]:
+            rows = (flows.goodput >= FULL * bursts.goodput) & ~flows.avoided
+            fast = set(map(self._path, zip(flows.src[rows].tolist(), flows.dst[rows].tolist(), strict=True)))
+            for path in fast.intersection(stalled):
+                self._paths.drop(path)
 
     def _note_links(self, host: int, links: bytes) -> None:
         self._links[host] = links
@@ -204,6 +230,8 @@ class Evidence:
                 speeds = float(window.at_most[0][src]), float(window.at_most[1][dst])
                 if is_in_bursts and min(speeds) >= SLOWER:
                     continue
+                if self.has_fast_bursts and self._latest[0][src] >= FULL * self._expected[number][src] and number:
+                    continue  # the span still has a stall that is over
                 # A faster flow excuses no NIC if it may have run at another time, or if all flows are slow.
                 if self._bursts[number] or self._expected[number][src] < _FAR_BELOW_USUAL * self.capacity.usual:
                     outrun[:] = False, False
@@ -238,6 +266,9 @@ class Evidence:
             self._note_avoided(flows)
             self._note_straggler(flows)
             self._note_latest(sent, flows)
+            self._shortest = sent, flows, whole
+            if bursts and is_fast:
+                self._drop_stalls(flows, bursts)
         elif number >= FINE:
             self._note_evenness(self._times[-1], self.capacity.is_evenly_slow(sent / (bursts.busy if bursts else 1)))
         length = 1.0
@@ -327,8 +358,8 @@ class Evidence:
             return  # the span's bursts are over, and what a few NICs send now may be of another kind
         grade = bursts.grade if bursts else number
         for nic in last.blamed | last.tied:
-            limit, slow_ago = self._limit(number), self._slow_ago(number, nic)
-            if bursts and slow_ago > PAUSE_SECONDS:  # one stall can outweigh all other bursts of a span
+            limit = self._limit(number)
+            if bursts and self._slow_ago(number, nic) > PAUSE_SECONDS:  # one stall can outweigh all other bursts
                 continue
             if grade < FINE and self.is_doubtful(nic, bursts):
                 limit = min(limit, self._limits.severe)
@@ -346,8 +377,6 @@ class Evidence:
             found[nic] = min(left, found.get(nic, 1.0))
             if nic in last.tied:
                 self.rivals[nic] = last.rivals[nic]
-            elif slow_ago == 0:
-                self.ongoing.add(nic)
             if nic not in last.unverified:
                 self.verified.add(nic)
             self.ways.setdefault(nic, set()).update(last.ways[nic])
@@ -364,7 +393,7 @@ class Evidence:
     def _guide(self, marked: Iterable[Nic], epoch: int) -> None:
         """Updates the guidance. Open questions take precedence over marked NICs, and those over past questions."""
         before = self.guidance
-        questions = [nic for window in self._looks for nic in window.questions]
+        questions = [*self.outlier.questions, *(nic for window in self._looks for nic in window.questions)]
         self._asked = {nic: at for nic, at in self._asked.items() if at > self._windows - _WATCH_WINDOWS}
         self._asked |= dict.fromkeys(questions, self._windows)
         most = max(_MIN_WATCHED, _WATCHED_FLOWS // len(self._ids))

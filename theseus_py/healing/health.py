@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from theseus_py.healing.blame import AnyFlow, Indices, Nic, Observation, Window, ends_of, flow_between
-from theseus_py.healing.bursts import PAUSE_SECONDS, Clock
+from theseus_py.healing.bursts import Clock
 from theseus_py.healing.causes import SURVEY_SECONDS, Cause, Causes
 from theseus_py.healing.evidence import Evidence
 from theseus_py.healing.nic_state import PROBE_DEGRADED, NicState, Settings, health_step
@@ -35,8 +35,6 @@ from theseus_py.healing.suspicion import PROBE_HEALTHY, Suspicion
 from theseus_py.healing.verdict import Guidance, HostJudge, Verdict
 
 _AVOIDED_HEALTH = 0.125  # the guess for such a NIC if probes cannot measure it
-# Where probes cannot measure a NIC, flows confirm a suspicion after this long: in the third of short bursts.
-_ONGOING_SECONDS = 2 * PAUSE_SECONDS
 # If health falls again this soon after a raise, the raise was a mistake.
 _RELAPSE_SECONDS = 10.0
 _AVOIDED_GAP_SECONDS = 4.0  # failover's longest backoff (csrc/transport/multirail/failover.cc)
@@ -97,6 +95,7 @@ class Monitor:
         self._probing = probing
         self._recovery = Recovery(self.settings, self._seen, self._paths, probing=probing)
         self._suspicions: dict[Nic, Suspicion] = {}
+        self._outliers: Mapping[Nic, float] = {}  # of the last step
         self._inherited = True
         self._is_even = False  # all NICs are as slow as the marked ones, so no plan can gain
         self._relieved_since: dict[Nic, float] = {}
@@ -216,20 +215,23 @@ class Monitor:
                 state.changed_at = now  # the real time is unknown, so all backoffs restart
         seen = self._seen
         seen.add(now, verdicts, self.marked, self._causes.witnesses, self._slow_paths.marked)
-        window = seen.steady
+        window, self._outliers = seen.steady, seen.find_outlier(at, self.named)
         for flow, part in (probes or {}).items():
             self._take_probe(now, flow, part if isinstance(part, Probe) else Probe(part))
         if self._clock.is_stopped and seen.is_idle:
             self.probes = ()
             return None
         active = {*self.marked, *seen.suspects, *seen.ties, *seen.avoided, *window.tied, *self._suspicions}
+        active |= self._outliers.keys()
         active |= {nic for nic in self._active if self._nics[nic].avoided_since < math.inf}
         backlog = self._healthy_backlog(window)
         changed = tuple(nic for nic in sorted(active | self._active) if self._consider(now, nic, window, backlog))
         self._active = active
         if changed:
             self.marked = {nic: state.health for nic, state in self._nics.items() if state.health < 1}
-        self._causes.update(now, self.marked)
+        # A plan may take all load off a NIC before the next vote, so other evidence that it is still slow will do.
+        lowered = {nic for nic in changed if not self._nics[nic].is_rising}
+        self._causes.update(now, self.marked, self._outliers.keys() | (lowered & seen.outlier.leading(at)))
         is_rerouted = self._probing and self._slow_paths.update(now, self.marked)
         was_even, self._is_even = self._is_even, self._probing and seen.even_since <= now and not self.named
         is_rerouted |= was_even != self._is_even and bool(self.marked or self._slow_paths.limits)
@@ -282,6 +284,8 @@ class Monitor:
         return state.health < 1.0 and self._recovery.consider(now, nic, state, window, backlog)
 
     def _suspect(self, now: float, nic: Nic, state: NicState) -> bool:
+        if nic in self._outliers and state.health == 1.0:
+            return self._mark(now, nic, self._outliers[nic])
         if (shown := self._shown_by_probes(now, nic, state)) is not None and self._is_singled_out(nic, shown):
             return self._mark(now, nic, shown)
         if self._is_shown_by_failover(now, nic, state):
@@ -325,18 +329,13 @@ class Monitor:
         if not any(self._paths.of((nic, way)) for way in range(2)):
             return False  # the usual speed has just been learned anew, which outdates what the flows have shown
         faster_at = min(self._nics[nic].answered_at, self._paths.exceeded_at((nic, suspicion.way), suspicion.left))
-        is_outdated = self._is_ongoing(nic, suspicion) and faster_at < suspicion.since
-        if now - faster_at < 2 * self.settings.confirm_timeout and not is_outdated:
+        if now - faster_at < 2 * self.settings.confirm_timeout:
             return False  # its probes do get through, in their turn
         is_unbroken = now - self._nics[nic].suspected_since >= self.settings.confirm_timeout
         if len(self._seen.rivals.get(nic, ())) > 2 or not (suspicion.is_credible or is_unbroken):
             return False
         # A slow rank or trunk slows all NICs of a host, and no plan helps then.
         return not self._causes.is_whole_host(nic, suspicion.lasting_health, self.marked)
-
-    def _is_ongoing(self, nic: Nic, suspicion: Suspicion) -> bool:
-        """Whether a NIC is slow right now, unlike its host's others, and no probe is worth waiting for."""
-        return suspicion.is_capped and not suspicion.is_contested and nic in self._seen.ongoing
 
     def _confirmed(self, now: float, nic: Nic, left: float | None, is_firm: bool) -> float | None:
         """Tracks a suspicion, which is `left` in this window. Returns the NIC's health once it is confirmed."""
@@ -355,8 +354,7 @@ class Monitor:
         if suspicion.is_refuted or now - suspicion.renewed > self.settings.steady_up:
             del self._suspicions[nic]
             return None
-        timeout = _ONGOING_SECONDS if self._is_ongoing(nic, suspicion) else self.settings.confirm_timeout
-        is_overdue = left is not None and is_firm and now - suspicion.since >= timeout
+        is_overdue = left is not None and is_firm and now - suspicion.since >= self.settings.confirm_timeout
         suspicion.is_verified |= nic in self._seen.verified
         if nic not in self.marked and self._has_likelier_rival(now, suspicion):
             return None

@@ -389,10 +389,6 @@ class Paths:
             tests += [(source, third) for third in itertools.islice((each for each in thirds if self._ids[each]), 1)]
         return [path for path in tests if path not in self._useless]
 
-    def peers(self, nic: Nic) -> set[Nic]:
-        """Returns a NIC that the ranks connect this one to; none if that is not known yet."""
-        return {self._peers[nic]} if nic in self._peers else set()
-
     def _only_peer(self, nic: Nic) -> Nic | None:
         peer = self._peers.get(nic)
         return None if nic in self._hubs or peer in self._hubs else peer

@@ -25,6 +25,7 @@ class Shape(NamedTuple):
     direct: bool = True  # healed plans exchange data between all hosts, as those of the linear program do
     cabled: bool = False  # there is no switch: each host's second NIC is cabled to the first of the next host
     switched: bool = False  # the ranks use the NICs as if they were `cabled`, although there is a switch
+    detours: bool = False  # the net plugin loads the paths by their true speeds, whatever is marked
 
     def nic(self, host: int, rail: int) -> Nic:
         return host, (rail - host * self.shifted) % self.rails
@@ -103,6 +104,8 @@ class Network:
             best = max(weights.values())
             weights = {path: weight or 1.0 for path, weight in weights.items() if weight >= 0.2 * best}
             speeds = {path: min(self._links(path, of_ranks=False).values()) for path in paths}
+            if shape.detours:
+                weights = {path: speed for path, speed in speeds.items() if speed > 0}
             self.bad |= {path for path in weights if shape.failover and speeds[path] < 0.15 * max(speeds.values())}
             weights = {path: weights[path] for path in weights if path not in self.bad and path not in stale}
             weights = weights or {max(paths, key=speeds.get): 1.0}

@@ -26,6 +26,7 @@ def simulate(seed: int) -> tuple[float, float]:
     shape = Shape(draw.choice((3, 4, 6)), draw.choice((2, 4)), draw.random() < 0.7, False, False, False, direct=False)
     step, share = draw.choice((0.05, 0.3, 1.0, 3.0)), draw.choice((0.01, 0.03, 0.1, 0.3))
     rate, heals = draw.choice((3e9, 12.5e9, 50e9)), draw.random() < 0.5
+    shape = shape._replace(detours=seed % 3 == 0)
     job = Training(shape, rate, seed, step=step, share=share, heals=heals, window=draw.choice(WINDOWS))
     job.run_steps(draw.uniform(4, 20), 3.0)
     job.paused_until = job.now + draw.choice((0.0, 5.0))  # for a checkpoint
@@ -83,6 +84,21 @@ def test_the_usual_speed_is_learned_from_bursts() -> None:
 def test_a_nic_at_half_speed_is_named_in_three_steps_of_any_length(windows: int) -> None:
     monitor, _ = watch(5, lambda step: ring((1, 1), (2, 1)) if step >= 2 else ring(), windows)
     assert monitor.speeds == {(2, 1): pytest.approx(0.5)}
+
+
+def test_stalls_of_whole_hosts_neither_hide_a_slow_nic_nor_make_a_slow_path() -> None:
+    stall = ring((3, 0), (3, 1), (4, 0), (4, 1), left=0.05)
+    slow = ring((1, 1), (2, 1))
+    both = {flow: min(stall[flow], slow[flow]) for flow in slow}
+    monitor, _ = watch(8, lambda step: both if step % 3 == 0 else slow, windows=4)
+    assert list(monitor.named) == [(2, 1)]
+    assert not watch(60, lambda step: stall if step % 3 == 0 else ring(), windows=4)[0].causes
+
+
+def test_neither_of_two_nics_that_only_send_to_each_other_is_named() -> None:
+    pairs = {(src, src ^ 1, rail): its for (src, _, rail), its in ring((2, 1), (3, 1)).items()}
+    monitor, changes = watch(20, lambda _: pairs)
+    assert changes and not monitor.named
 
 
 def test_a_nic_that_stays_slow_is_not_tried_at_full_speed() -> None:

@@ -300,6 +300,14 @@ def test_suspects_are_told_when_probes_take_long():
     assert story.run(5) == [("network", "", None)]
 
 
+def test_a_nic_that_was_named_for_a_moment_is_not_restored_while_it_is_marked():
+    story = Story()
+    story.slow(0.25)
+    assert story.run(1) == [("slow", "node-b", "eth1")]
+    story.found = replace(story.found, slow=[])
+    assert story.run(40) == []
+
+
 def test_a_new_log_does_not_restore_a_nic():
     story = Story()
     story.slow(0.25)

@@ -79,6 +79,8 @@ class NetworkEvents:
 
     def __init__(self) -> None:
         self._told: dict[tuple[str, str], _Told] = {}  # by the names of host and NIC
+        # Of each named NIC and its log, since the name may be gone again before its event is heard.
+        self._ids: dict[tuple[str, str], tuple[int, int]] = {}
         self._causes: dict[object, float] = {}  # when each was last seen
         self._paths = ""  # `what` of the last event about slow paths, or "slow" once a NIC is named
         self._paths_log = 0
@@ -109,6 +111,7 @@ class NetworkEvents:
             self._paths = event.what
         if event.what == "slow":
             told = self._told.setdefault(key, _Told(0.0, event.time))
+            told.id, told.log_id = self._ids.get(key, (0, 0))
             told.health, told.times = event.health or 0.0, told.times + 1
             told.differs_since = told.differs_much_since = math.inf
         elif event.what == "healed" and key in self._told:
@@ -141,8 +144,9 @@ class NetworkEvents:
             is_avoided = nic.avoidable and described["id"] in found.published
             outcome = found.outcome_of(described["id"], heals) if is_avoided else ""
             events += self._of_slow_nic(now, key, nic, speed, outcome)
+            self._ids[key] = described["id"], found.log_id
             if told := self._told.get(key):
-                told.id, told.log_id, told.gone_at = described["id"], found.log_id, math.inf
+                (told.id, told.log_id), told.gone_at = self._ids[key], math.inf
                 told.speed, told.is_avoidable = speed, nic.avoidable
         events += self._of_unnamed(now, found, present, speeds, heals)
         for key, told in self._told.items():
