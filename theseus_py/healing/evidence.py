@@ -29,7 +29,7 @@ from theseus_py.healing.blame import (
 from theseus_py.healing.bursts import PAUSE_SECONDS, Bursts, bursts_in, fast_senders
 from theseus_py.healing.capacity import Capacity, upper_quartile
 from theseus_py.healing.history import stride_of
-from theseus_py.healing.outlier import Outlier
+from theseus_py.healing.outlier import Outlier, Span
 from theseus_py.healing.paths import MARGIN, Path, Paths
 from theseus_py.healing.verdict import FINE, FLOW_COLUMNS, NIC_COLUMNS, SLOWER, STEADY, Guidance, Limits, Verdict
 
@@ -92,8 +92,8 @@ class Evidence:
         self._witnesses: Sequence[Nic] = ()
         self.current = 0.0  # the bytes per second that the faster NICs last reached, while the usual speed is unknown
         self._marked: Mapping[Nic, float] = {}  # before this window
-        self.outlier = Outlier(rails, limits.spans[0][0])
-        self._shortest: tuple[Vector, Flows, NDArray[np.bool_]] | None = None  # this window's tables, if any
+        self.outlier = Outlier(hosts, rails, limits.spans[0][0] + _VALID_WINDOWS)
+        self._shortest: Span | None = None  # that of this window, if it has traffic
         # The estimated health of slow NICs: those that are certainly at fault, and those that are tied with another.
         self.suspects: dict[Nic, float] = {}
         self.ties: dict[Nic, float] = {}
@@ -189,22 +189,21 @@ class Evidence:
     def find_outlier(self, at: float, named: Iterable[Nic]) -> dict[Nic, float]:
         """Follows `add`, with a time that includes pauses. Returns the speed of a NIC that flows prove faulty."""
         self.outlier.questions = []
-        if self._shortest is None or self.capacity.is_given:
+        if self._shortest is None or (self.capacity.is_given and not self._paths.are_too_fast):
             return {}
-        sent, flows, whole = self._shortest
-        if not len(senders := fast_senders(sent, self._limits.spans[0][0], self.capacity)):
-            return {}
-        if upper_quartile(sent[0, senders] / sent[2, senders]) < SLOWER * self.capacity.usual:
-            return {}  # most NICs are slow, so none explains all
-        indices = [host * self._ids.shape[1] + rail for host, rail in named]
-        found = self.outlier.take(at, sent, flows, senders, whole, indices)
+        sent, rails = self._shortest.sent, self._ids.shape[1]
+        nics = fast_senders(sent, self._limits.spans[0][0], self.capacity)
+        if len(nics) and upper_quartile(sent[0, nics] / sent[2, nics]) < SLOWER * self.capacity.usual:
+            nics = nics[:0]  # most are slow, so none explains all
+        found = self.outlier.take(at, self._shortest, nics, [host * rails + rail for host, rail in named])
         self._guide(self._marked, self.guidance.epoch)
         return found
 
     def _drop_stalls(self, flows: Flows, bursts: Bursts) -> None:
         """Forgets the slow flows that have just been fast, or a few stalls would add up to a slow path."""
         if stalled := [path for path, each in self._paths.readings.items() if not each.probes]:
-            rows = (flows.goodput >= FULL * bursts.goodput) & ~flows.avoided
+            sources = [host * self._ids.shape[1] + rail for (host, rail), _ in stalled]
+            rows = (flows.goodput >= FULL * bursts.goodput) & ~flows.avoided & np.isin(flows.src, sources)
             fast = set(map(self._path, zip(flows.src[rows].tolist(), flows.dst[rows].tolist(), strict=True)))
             for path in fast.intersection(stalled):
                 self._paths.drop(path)
@@ -266,7 +265,7 @@ class Evidence:
             self._note_avoided(flows)
             self._note_straggler(flows)
             self._note_latest(sent, flows)
-            self._shortest = sent, flows, whole
+            self._shortest = Span(self._windows, sent, flows, whole)
             if bursts and is_fast:
                 self._drop_stalls(flows, bursts)
         elif number >= FINE:

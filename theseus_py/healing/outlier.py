@@ -1,4 +1,4 @@
-"""Finds the one NIC that keeps being slow in both directions, where NICs are too fast for probes.
+"""Finds a NIC that alone keeps being slow in both directions, where NICs are too fast for probes.
 
 A congested link or a slow partner would slow other flows too, and a late rank does not slow what it receives. Each of
 the shortest spans has one vote, because in a mean over time a single stall outweighs many bursts.
@@ -10,6 +10,7 @@ import statistics
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,99 +19,124 @@ from theseus_py.healing.blame import BUSY, Flows, Indices, Nic, Vector, totals
 from theseus_py.healing.capacity import upper_quartile
 
 _SLOW = 0.7  # of the other NICs' speed
+_WORTH_A_QUESTION = 0.6  # all hosts are told of each, so the noise among thousands of NICs must raise none
 _ALIKE = 0.6  # two measurements of one fault reach this part of each other
+_LOADED = 0.8  # of a typical NIC's busy time; one with less may only have small messages
+_NEAR_HOSTS = 16  # on each side, which are likely to share a NIC's switch
 _LASTING_SECONDS = 0.9  # longer than a stall from packet loss
+_KEPT_SECONDS = 60.0
 _CANDIDATES = 3
 _KEPT_VOTES = 32
+_MOST_LEAD = 6
+
+
+class Span(NamedTuple):
+    """One of the shortest spans, with the arguments of `blame.blame`."""
+
+    window: int  # the number of its last
+    sent: Vector
+    flows: Flows
+    whole: NDArray[np.bool_]
 
 
 @dataclass
 class _Votes:
-    """For one NIC, since a time and a span."""
+    """For one NIC, from `since` to `at`."""
 
     nic: int
     since: float
-    first_span: int
+    at: float
+    first_window: int
     speeds: deque[float] = field(default_factory=lambda: deque(maxlen=_KEPT_VOTES))
-    lead: int = 0  # over the spans that could not tell, or told otherwise
+    lead: int = 0  # over the spans whose slow flows had another pattern
 
     def agree(self, nic: int, speed: float) -> bool:
         return nic == self.nic and _ALIKE < speed / statistics.median(self.speeds) < 1 / _ALIKE
 
 
 class Outlier:
-    """The spans are `windows` long. Within the class, NICs are numbered host * rails + rail."""
+    """Spans that are `apart` windows from each other share no traffic. Plain numbers of NICs are as in `Flows`."""
 
-    def __init__(self, rails: int, windows: int) -> None:
-        self._rails, self._windows = rails, windows
+    def __init__(self, hosts: int, rails: int, apart: int) -> None:
+        self._hosts, self._rails, self._apart = hosts, rails, apart
         self._votes: _Votes | None = None
-        self._spans = 0
-        self._typical = np.ones((2, 1))
+        self._typical = np.ones((2, 1))  # the bytes per second of a flow, and of a NIC
+        self._busy = 0.0  # a typical NIC's
         self.questions: list[Nic] = []  # the NICs whose incoming flows it needs
 
-    def take(
-        self, at: float, sent: Vector, flows: Flows, senders: Indices, whole: NDArray[np.bool_], named: Sequence[int]
-    ) -> dict[Nic, float]:
-        """Takes in a span, as `blame.blame` does, in which most NICs are `senders`. Returns an outlier's speed."""
-        self._spans += 1
-        self._typical = np.array([[upper_quartile(each)] for each in sent[0, senders] / sent[1:, senders]])
-        senders = senders[~np.isin(senders, named)]
-        slow = senders[self._speeds(sent[:, senders]) < _SLOW]
-        if self._votes and self._votes.nic in senders and self._votes.nic not in slow:
+    def take(self, at: float, span: Span, references: Indices, named: Sequence[int]) -> dict[Nic, float]:
+        """Compares the NICs with the `references`, if there are any. Returns the speed of a proven outlier."""
+        sent, votes = span.sent, self._votes
+        if votes and (votes.nic in named or self._speeds(sent[:, [votes.nic]]) >= _SLOW):
             self._votes = None
-        candidates = slow[np.argsort(sent[0, slow] / sent[1, slow])[:_CANDIDATES]].tolist()
-        self.questions = [divmod(nic, self._rails) for nic in candidates]
-        if not candidates or not whole[candidates].all():
+        if not len(references):
             return {}
-        found = {nic: speed for nic in candidates if (speed := self._explains_all(nic, sent, flows, senders, named))}
-        if len(found) == 1:  # two NICs that only send to each other are alike
-            return self._vote(at, *found.popitem())
-        if self._votes:
+        self._typical = np.array([[upper_quartile(each)] for each in sent[0, references] / sent[1:, references]])
+        self._busy = float(np.median(sent[2, references]))
+        speeds = self._speeds(sent)
+        slow = np.flatnonzero((speeds > 0) & (speeds < _SLOW) & (sent[2] >= _LOADED * self._busy))
+        candidates = [nic for nic in slow[np.argsort(speeds[slow])].tolist() if nic not in named][:_CANDIDATES]
+        self.questions = [divmod(nic, self._rails) for nic in candidates if speeds[nic] < _WORTH_A_QUESTION]
+        watched = sorted(nic for nic in candidates if span.whole[nic])
+        for nic in watched:
+            if self._has_two_slow_partners(nic, span, named) and (speed := self._lone_speed(nic, span, named)):
+                return self._vote(at, span.window, nic, speed)
+        if watched and self._votes:
             self._votes.lead -= 1
         return {}
+
+    def leading(self, at: float) -> set[Nic]:
+        """Returns the NIC with most votes, once the first is old enough. They do not show that it is still slow."""
+        votes = self._votes
+        if votes and votes.lead > 0 and votes.since + _LASTING_SECONDS <= at < votes.at + _KEPT_SECONDS:
+            return {divmod(votes.nic, self._rails)}
+        return set()
 
     def _speeds(self, sums: Vector) -> Vector:
         """The counters do not tell whether a NIC's flows ran together or in turn, so it must be slow either way."""
         speeds: Vector = (sums[0] / np.maximum(sums[1:], 1e-12) / self._typical).max(axis=0)
         return speeds
 
-    def _explains_all(self, nic: int, sent: Vector, flows: Flows, senders: Indices, named: Sequence[int]) -> float:
-        """Returns a NIC's speed if all slow flows are its own, equally in both directions; otherwise 0."""
+    def _has_two_slow_partners(self, nic: int, span: Span, named: Sequence[int]) -> bool:
+        """With only one, as in a pair or at the leaf of a tree, that partner or the path may be slow."""
+        flows = span.flows
+        sources = set(flows.src[(flows.dst == nic) & (flows.goodput < _SLOW * self._typical[0])].tolist()) - {*named}
+        if len(hosts := {each // self._rails for each in sources}) != 1:
+            return bool(hosts)
+        return bool(span.whole[list(sources)].all()) and hosts.isdisjoint(flows.dst[flows.src == nic] // self._rails)
+
+    def _lone_speed(self, nic: int, span: Span, named: Sequence[int]) -> float:
+        """Returns a NIC's speed if that is alike in both directions, and no NIC nearby is slow; otherwise 0."""
+        flows, host = span.flows, nic // self._rails
 
         def totals_of(ends: Indices, rows: NDArray[np.bool_]) -> Vector:
-            return totals(ends[rows], flows.goodput[rows], flows.backlogged[rows], sent.shape[1])
+            return totals(ends[rows], flows.goodput[rows], flows.backlogged[rows], len(span.whole))
 
         received = totals_of(flows.dst, (flows.dst == nic) & ~np.isin(flows.src, named))
-        rest = sent.copy()
+        rest = span.sent.copy()
         rest[:2] -= totals_of(flows.src, np.isin(flows.dst, [nic, *named]))[:2]
-        senders = senders[rest[1, senders] > 1e-3 * sent[1, senders]]
-        others = senders[senders != nic]
+        rest[1, list(named)] = 0
         least, most = sorted(self._speeds(np.column_stack((rest[:, nic], received[:, nic]))).tolist())
-        if nic not in senders or not _ALIKE * most < least <= most < _SLOW:
+        if rest[1, nic] < BUSY * self._busy or not _ALIKE * most < least <= most < _SLOW:
             return 0.0
-        speeds = self._speeds(rest[:, others])
-        siblings = speeds[others // self._rails == nic // self._rails]
+        hosts = np.unique((host + np.arange(-_NEAR_HOSTS, _NEAR_HOSTS + 1)) % self._hosts)
+        near = (hosts[:, None] * self._rails + np.arange(self._rails)).ravel()
+        near = near[(near != nic) & (rest[1, near] > 1e-3 * self._busy)]
+        speeds = self._speeds(rest[:, near])
+        siblings = speeds[near // self._rails == host]
         if not len(siblings) or most > _SLOW * np.median(siblings):
             return 0.0  # its ranks may be slow
-        if sent[2, nic] < BUSY * rest[1:, others].min(axis=0).max():
-            return 0.0  # its messages may be small
-        is_alone = speeds.min() > (most + _SLOW) / 2
+        is_alone = (speeds[rest[1, near] >= BUSY * self._busy] > (most + _SLOW) / 2).all()
         return float(least + most) / 2 if is_alone else 0.0
 
-    def _vote(self, at: float, nic: int, speed: float) -> dict[Nic, float]:
+    def _vote(self, at: float, window: int, nic: int, speed: float) -> dict[Nic, float]:
         votes = self._votes
-        if votes is None or votes.lead < -self._windows or not votes.agree(nic, speed):
-            if votes is not None and votes.lead > 0:
-                votes.lead -= 1
-                return {}
-            votes = self._votes = _Votes(nic, at, self._spans)
+        if votes and votes.lead > 0 and not votes.agree(nic, speed):
+            votes.lead -= 1
+            return {}
+        if not votes or 2 * votes.lead < -_MOST_LEAD or at > votes.at + _KEPT_SECONDS or not votes.agree(nic, speed):
+            votes = self._votes = _Votes(nic, at, at, window)
         votes.speeds.append(speed)
-        votes.lead = min(votes.lead + 1, 2 * self._windows)
-        is_repeated = self._spans - votes.first_span >= self._windows  # consecutive spans overlap
+        votes.at, votes.lead = at, min(votes.lead + 1, _MOST_LEAD)
+        is_repeated = window - votes.first_window >= self._apart
         return dict.fromkeys(self.leading(at), statistics.median(votes.speeds)) if is_repeated else {}
-
-    def leading(self, at: float) -> set[Nic]:
-        """Returns the NIC that has long had most votes, if any. They do not show that it is still slow."""
-        if self._votes and self._votes.lead > 0 and at - self._votes.since >= _LASTING_SECONDS:
-            return {divmod(self._votes.nic, self._rails)}
-        return set()

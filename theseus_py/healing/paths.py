@@ -119,6 +119,7 @@ class Paths:
         self._shown: dict[End, list[tuple[float, float]]] = {}  # when it carried how much; the newer, the less
         self._tried: dict[Path, float] = {}  # when the last probe ended, or was given up
         self._useless: dict[Path, float] = {}  # the same, if it did not get through and perhaps never could
+        self._delivered: dict[Path, float] = {}  # when data last got through although it was slow
         self._asked: dict[Path, float] = {}
         self._peers: dict[Nic, Nic] = {}  # for each NIC, one that the ranks connect it to
         self._hubs: set[Nic] = set()  # the NICs that they, or probes, connect to several
@@ -151,6 +152,8 @@ class Paths:
         is too short to tell.
         """
         reading, at = self._used(now, age, path), now - age
+        if rate > 0 and at > reading.since:
+            self._delivered[path] = now
         if outrun and at >= reading.measured_at and _is_worse(reading, speeds):
             self.drop(path)
             reading = self._used(now, age, path)
@@ -235,6 +238,8 @@ class Paths:
             self._fast.pop(path, None)
         elif not reading.is_firm:
             reading.crowded += 1
+        if is_firm and probe.rate > 0:
+            self._delivered[path] = now
         reading.best = max(probe.rate, reading.best) if probe.rate > 0 else 0.0
         # Where a probe cannot fill a NIC, the job's flows say more, unless a rank has stalled them. Their traffic may
         # be RDMA, which no probe sees.
@@ -291,7 +296,7 @@ class Paths:
         if now - self._pruned_at < 1.0:
             return
         self._pruned_at, oldest = now, now - KEPT_SECONDS
-        for by_path in (self._fast, self.recovered, self._tried, self._useless):
+        for by_path in (self._fast, self.recovered, self._tried, self._useless, self._delivered):
             for path in [path for path, at in by_path.items() if at < oldest]:
                 del by_path[path]
         self.hindered = {path: each for path, each in self.hindered.items() if each[0] >= now - _EXCUSED_SECONDS}
@@ -325,6 +330,10 @@ class Paths:
         if path in self.readings or min(distance, len(self._ids) - distance) <= _PANEL_HOSTS:
             return True
         return len(self.of((path[0], 0))) < _MOST_PARTNERS and len(self.of((path[1], 1))) < _MOST_PARTNERS
+
+    def is_broken(self, path: Path) -> bool:
+        """Whether a path carries nothing. Probes of both directions also time out behind the queue of a slow one."""
+        return self.readings[path].is_dead and path not in self._delivered and path[::-1] not in self._delivered
 
     def tried_at(self, path: Path) -> float:
         return self._tried.get(path, -math.inf)

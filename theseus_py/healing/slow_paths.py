@@ -83,7 +83,7 @@ class SlowPaths:
         if (reading := paths.readings.get(path)) is not None and reading.measured_at > mark.at:
             mark.at, mark.is_used = reading.measured_at, mark.is_used or reading.is_used
             mark.has_detour = self._has_detour(path, nics)
-            if (speed := _speed(reading)) <= _WORTH_A_CHANGE * mark.speed:
+            if (speed := self._speed(path)) <= _WORTH_A_CHANGE * mark.speed:
                 mark.speed = speed
             if (limit := _limit(now, reading)) <= _WORTH_A_CHANGE * mark.limit:
                 mark.limit = limit
@@ -109,7 +109,7 @@ class SlowPaths:
                 min(2 * self._tried[path].hold, _LONGEST_HOLD_SECONDS) if path in self._tried else _FIRST_HOLD_SECONDS
             )
             has_detour = self._has_detour(path, nics)
-            self.marked[path] = _Mark(_speed(reading), now, hold, reading.is_used, has_detour, _limit(now, reading))
+            self.marked[path] = _Mark(self._speed(path), now, hold, reading.is_used, has_detour, _limit(now, reading))
             return
         doubted = [end for end in zip(path, range(2), strict=True) if not paths.is_excused(end, reading)]
         if len(doubted) == 2 and now - reading.since < AGAIN_SECONDS / 2:
@@ -137,6 +137,10 @@ class SlowPaths:
         # Failover measures too, but seldom, which must do where no probe can.
         retried_at = -math.inf if reading.probes else reading.avoided_at - SURVEY_SECONDS
         return not doubted and max(reading.measured_at, retried_at) >= reading.accused_at
+
+    def _speed(self, path: Path) -> float:
+        """Rounds a path's speed, because all hosts are told of each change. Only a broken path gets 0."""
+        return 0.0 if self._paths.is_broken(path) else max(round(self._paths.readings[path].rate, 1), 0.1)
 
     def _has_detour(self, path: Path, nics: Collection[Nic]) -> bool:
         """Whether the source's host has a healthy NIC that the ranks have not found slow towards the same host."""
@@ -166,11 +170,6 @@ class SlowPaths:
         pairs = [{path[0][0], path[1][0]} for path, (_, times) in self._paths.hindered.items() if times > 1]
         if pairs and (hosts := set.intersection(*pairs)):
             yield Cause("rank", (), 1.0, sides=(tuple(sorted(hosts)),))
-
-
-def _speed(reading: Reading) -> float:
-    """Rounds a path's speed, because all hosts are told of each change. Only a dead path gets 0."""
-    return 0.0 if reading.is_dead else max(round(reading.rate, 1), 0.1)
 
 
 def _limit(now: float, reading: Reading) -> float:

@@ -42,3 +42,13 @@ def test_many_marks_are_examined_a_few_at_a_time_and_all_in_turn() -> None:
         assert 0 < len(causes.probes) <= hosts // 4
         probed.update(*causes.probes)
     assert probed >= marked.keys()
+
+
+def test_a_probe_that_times_out_behind_a_slow_path_shows_no_broken_one():
+    paths, there = Paths(np.arange(1, 5).reshape(2, 2)), ((0, 1), (1, 1))
+    paths.take_probe(0.0, there, Probe(0.1))
+    for now, is_broken in ((1.0, False), (14.0, True)):
+        paths.want(now, ())
+        for path in (there, there[::-1]):
+            paths.take_probe(now, path, Probe(0.0))
+            assert paths.is_broken(path) == is_broken

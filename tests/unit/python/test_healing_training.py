@@ -92,13 +92,33 @@ def test_stalls_of_whole_hosts_neither_hide_a_slow_nic_nor_make_a_slow_path() ->
     both = {flow: min(stall[flow], slow[flow]) for flow in slow}
     monitor, _ = watch(8, lambda step: both if step % 3 == 0 else slow, windows=4)
     assert list(monitor.named) == [(2, 1)]
-    assert not watch(60, lambda step: stall if step % 3 == 0 else ring(), windows=4)[0].causes
+    monitor, changes = watch(60, lambda step: stall if step % 3 == 0 else ring(), windows=4)
+    assert not changes and not monitor.causes
 
 
-def test_neither_of_two_nics_that_only_send_to_each_other_is_named() -> None:
-    pairs = {(src, src ^ 1, rail): its for (src, _, rail), its in ring((2, 1), (3, 1)).items()}
-    monitor, changes = watch(20, lambda _: pairs)
-    assert changes and not monitor.named
+@pytest.mark.parametrize(
+    ("edges", "idle"), [("01 23 45", None), ("01 23 45", (1, 0, 0)), ("01 21 13 34 35", None)], ids=str
+)
+def test_a_nic_that_is_slow_with_its_only_partner_is_not_named(edges, idle) -> None:
+    pairs = [tuple(map(int, each)) for edge in edges.split() for each in (edge, edge[::-1])]
+    burst = {(*pair, rail): (1.0, 0.05) for pair in pairs for rail in range(RAILS) if (*pair, rail) != idle}
+    assert not watch(20, lambda _: burst | dict.fromkeys([(0, 1, 1), (1, 0, 1)], (0.5, 0.1)))[0].named
+
+
+def test_slow_bursts_do_not_add_up_across_fast_traffic_of_a_few_hosts() -> None:
+    few = {flow: its for flow, its in ring().items() if flow[0] < 3}
+    assert watch(26, lambda step: few if step % 25 else ring((1, 1), (2, 1)))[1] == 0
+
+
+def test_a_nic_that_only_has_less_to_send_is_not_named_and_hides_no_other() -> None:
+    assert not watch(20, lambda _: ring() | dict.fromkeys([(1, 2, 1), (2, 3, 1)], (0.5, 0.03)))[0].named
+    assert list(watch(4, lambda _: ring((1, 1), (2, 1), left=0.1) | {(4, 5, 0): (0.3, 0.01)})[0].named) == [(2, 1)]
+
+
+@pytest.mark.parametrize(("steps", "kinds"), [(25, ["nic"]), (70, ["nic", "unsure"])])
+def test_suspects_beside_a_named_nic_are_listed_only_if_they_last(steps, kinds) -> None:
+    monitor, _ = watch(steps, lambda step: ring((1, 1), (2, 1), *[(4, 0)] * (step > 5), left=0.4))
+    assert len(monitor.marked) > 1 and [each.kind for each in monitor.causes] == kinds
 
 
 def test_a_nic_that_stays_slow_is_not_tried_at_full_speed() -> None:
