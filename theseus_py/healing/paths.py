@@ -456,6 +456,9 @@ class Paths:
             if each.is_used or each.probes >= (2 if each.rate >= STARVED else 1)
         }
         other = self.partner(end, (), lambda nic: nic in marked or nic in slow, rotate=False)
+        if other in marked:  # that clears nobody, and a better probe may only have waited for the budget
+            healthy = (nic for nic in self.candidates(end[0], ()) if nic not in marked and nic not in slow)
+            other = next((nic for nic in healthy if self.connects(end[0], nic)), other)
         return None if other is None else path_of(end, other)
 
     def _join(self, one: Nic, other: Nic) -> None:

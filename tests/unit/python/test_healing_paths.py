@@ -52,3 +52,11 @@ def test_a_probe_that_times_out_behind_a_slow_path_shows_no_broken_one():
         for path in (there, there[::-1]):
             paths.take_probe(now, path, Probe(0.0))
             assert paths.is_broken(path) == is_broken
+
+
+def test_a_control_that_has_waited_is_not_replaced_by_one_with_a_marked_nic():
+    paths, control = Paths(np.arange(1, 5).reshape(2, 2)), ((0, 1), (1, 0))
+    paths.connect(*control)
+    for now in (0.0, 3.0):
+        paths.want(now, [control])
+        assert paths.control(((0, 1), 0), {(1, 1)}) == control

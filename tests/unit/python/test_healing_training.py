@@ -145,3 +145,13 @@ def test_nics_that_serve_two_peers_in_turn_do_not_set_the_speed_of_the_others() 
 def test_small_messages_of_a_few_nics_mark_nothing() -> None:
     small = dict.fromkeys([(1, 2, 1), (2, 3, 1)], (0.1, 0.1))
     assert watch(40, lambda step: ring() if step < 20 else small)[1] == 0
+
+
+@pytest.mark.parametrize("left", [0.01, 0.1])
+def test_one_of_two_nics_is_named_although_bursts_are_too_short_to_learn_their_speed(left) -> None:
+    shape = Shape(2, 2, False, False, False, False)
+    job = Training(shape, 12.5e6, 1, step=0.3, share=0.1, heals=False, window=0.02)
+    job.run_steps(5, 0.0)
+    job.set_faults([Fault("nic", (1, 1), left)])
+    assert job.run(8.0, lambda: job.named), job.story("the slow NIC is not named")
+    assert not job.leader.monitor.knows_capacity

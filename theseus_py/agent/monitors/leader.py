@@ -204,7 +204,8 @@ class Leader:
             is_measurable = monitor.knows_capacity or (guess and monitor.is_cabled(source))
             if not is_measurable and _NEARLY_FILLED * guess <= _FILLED_BY_A_PROBE:
                 paths += _references(monitor, source, destination)[:1]
-                if len(paths) == 1 and not monitor.capacity[source]:
+                # Beside a marked NIC there may be no reference left. Earlier ones then stand in.
+                if len(paths) == 1 and not (monitor.capacity[source] or self._references):
                     continue
             addresses = tuple(Path(layout.nic(here).address, layout.nic(there).address) for here, there in paths)
             reference = paths[1][0][1] if len(paths) > 1 else None
@@ -233,6 +234,8 @@ class Leader:
                 return {}
             if reference > _IMPOSSIBLE_GAIN * self._fastest:
                 reference = None
+        if reference and reference < rate <= _MOST_BURST_GAIN * monitor.current:
+            reference = rate  # the reference may have passed a slow NIC that is not marked yet
         capacity = float(monitor.capacity[flow.src, rail])
         if not monitor.knows_capacity:
             capacity = self._guess_capacity(reference or 0.0, capacity or monitor.current)
