@@ -25,6 +25,7 @@ _LOADED = 0.8  # of a typical NIC's busy time; one with less may only have small
 _NEAR_HOSTS = 16  # on each side, which are likely to share a NIC's switch
 _LASTING_SECONDS = 0.9  # longer than a stall from packet loss
 _KEPT_SECONDS = 60.0
+_RECENT_SECONDS = 3.0  # in which a burst that goes on leads to a mark
 _CANDIDATES = 3
 _KEPT_VOTES = 32
 _MOST_LEAD = 6
@@ -88,7 +89,7 @@ class Outlier:
     def leading(self, at: float) -> set[Nic]:
         """Returns the NIC with most votes, once the first is old enough. They do not show that it is still slow."""
         votes = self._votes
-        if votes and votes.lead > 0 and votes.since + _LASTING_SECONDS <= at < votes.at + _KEPT_SECONDS:
+        if votes and votes.lead > 1 and votes.since + _LASTING_SECONDS <= at < votes.at + _RECENT_SECONDS:
             return {divmod(votes.nic, self._rails)}
         return set()
 
@@ -100,7 +101,8 @@ class Outlier:
     def _has_two_slow_partners(self, nic: int, span: Span, named: Sequence[int]) -> bool:
         """With only one, as in a pair or at the leaf of a tree, that partner or the path may be slow."""
         flows = span.flows
-        sources = set(flows.src[(flows.dst == nic) & (flows.goodput < _SLOW * self._typical[0])].tolist()) - {*named}
+        is_slow = (flows.goodput < _SLOW * self._typical[0]) & (flows.backlogged >= BUSY * span.sent[2, nic])
+        sources = set(flows.src[(flows.dst == nic) & is_slow].tolist()) - {*named}
         if len(hosts := {each // self._rails for each in sources}) != 1:
             return bool(hosts)
         return bool(span.whole[list(sources)].all()) and hosts.isdisjoint(flows.dst[flows.src == nic] // self._rails)
@@ -119,6 +121,8 @@ class Outlier:
         least, most = sorted(self._speeds(np.column_stack((rest[:, nic], received[:, nic]))).tolist())
         if rest[1, nic] < BUSY * self._busy or not _ALIKE * most < least <= most < _SLOW:
             return 0.0
+        if (flows.goodput[flows.dst == nic] > most / _ALIKE * self._typical[1]).any():
+            return 0.0  # one flow alone is faster, so the other partners are slow
         hosts = np.unique((host + np.arange(-_NEAR_HOSTS, _NEAR_HOSTS + 1)) % self._hosts)
         near = (hosts[:, None] * self._rails + np.arange(self._rails)).ravel()
         near = near[(near != nic) & (rest[1, near] > 1e-3 * self._busy)]

@@ -238,7 +238,7 @@ class Paths:
             self._fast.pop(path, None)
         elif not reading.is_firm:
             reading.crowded += 1
-        if is_firm and probe.rate > 0:
+        if probe.rate > 0:
             self._delivered[path] = now
         reading.best = max(probe.rate, reading.best) if probe.rate > 0 else 0.0
         # Where a probe cannot fill a NIC, the job's flows say more, unless a rank has stalled them. Their traffic may

@@ -102,7 +102,15 @@ def test_stalls_of_whole_hosts_neither_hide_a_slow_nic_nor_make_a_slow_path() ->
 def test_a_nic_that_is_slow_with_its_only_partner_is_not_named(edges, idle) -> None:
     pairs = [tuple(map(int, each)) for edge in edges.split() for each in (edge, edge[::-1])]
     burst = {(*pair, rail): (1.0, 0.05) for pair in pairs for rail in range(RAILS) if (*pair, rail) != idle}
-    assert not watch(20, lambda _: burst | dict.fromkeys([(0, 1, 1), (1, 0, 1)], (0.5, 0.1)))[0].named
+    burst |= dict.fromkeys([(0, 1, 1), (1, 0, 1)], (0.5, 0.1)) | {(4, 0, 1): (0.1, 0.002)}
+    assert not any(watch(steps, lambda _: burst)[0].named for steps in (4, 20))
+
+
+def test_the_parent_of_two_slow_leaves_is_not_named() -> None:
+    pairs = [each for edge in ((0, 1), (2, 1), (1, 3), (3, 4), (3, 5)) for each in (edge, edge[::-1])]
+    flows = [(*pair, rail) for pair in pairs for rail in range(RAILS)]
+    burst = {flow: (0.1, 0.5) if flow[2] and 3 not in flow else (1.0, 0.05) for flow in flows}
+    assert (1, 1) not in watch(4, lambda _: burst)[0].named
 
 
 def test_slow_bursts_do_not_add_up_across_fast_traffic_of_a_few_hosts() -> None:

@@ -51,6 +51,7 @@ class Leader:
         self._probing: dict[tuple[str, str, int], AnyFlow] = {}
         self._awaited: dict[tuple[str, str, int], float] = {}  # when the probes without a result yet began
         self._references: deque[float] = deque(maxlen=8)  # the latest, in bytes per second
+        self._has_old_reference: dict[tuple[str, str, int], bool] = {}  # of the probes without a result yet
         self._fastest = 0.0  # the highest `Monitor.current` so far
         self._budget = ProbeBudget()
         self._now = 0.0
@@ -199,10 +200,7 @@ class Leader:
             if self._probing.get(key, flow) != flow and self._now - self._awaited.get(key, -math.inf) < RESULT_SECONDS:
                 continue
             paths = [(source, destination)]
-            # A reference leads to the same host, which no other NIC may reach where there is no switch.
-            guess = monitor.capacity[source] or monitor.current
-            is_measurable = monitor.knows_capacity or (guess and monitor.is_cabled(source))
-            if not is_measurable and _NEARLY_FILLED * guess <= _FILLED_BY_A_PROBE:
+            if _needs_reference(monitor, source):
                 paths += _references(monitor, source, destination)[:1]
                 # Beside a marked NIC there may be no reference left. Earlier ones then stand in.
                 if len(paths) == 1 and not (monitor.capacity[source] or self._references):
@@ -216,6 +214,9 @@ class Leader:
     def probe_begun(self, flow: AnyFlow, request: Request) -> None:
         self._probing[request.flow], self._awaited[request.flow] = flow, self._now
         assert self.monitor is not None
+        source = ends_of(flow)[0]
+        is_unscaled = request.reference is None and not self.monitor.capacity[source]
+        self._has_old_reference[request.flow] = is_unscaled and _needs_reference(self.monitor, source)
         self._budget.begin(self._now, flow, request.reference is not None, self.monitor.current)
 
     def _probe_result(self, host: str, row: ProbeRow, monitor: Monitor) -> dict[AnyFlow, Probe]:
@@ -234,11 +235,15 @@ class Leader:
                 return {}
             if reference > _IMPOSSIBLE_GAIN * self._fastest:
                 reference = None
-        if reference and reference < rate <= _MOST_BURST_GAIN * monitor.current:
+        if reference and reference / _NEARLY_FILLED < rate <= _MOST_BURST_GAIN * monitor.current:
             reference = rate  # the reference may have passed a slow NIC that is not marked yet
         capacity = float(monitor.capacity[flow.src, rail])
+        only_clears = self._has_old_reference.pop(key, False)
         if not monitor.knows_capacity:
             capacity = self._guess_capacity(reference or 0.0, capacity or monitor.current)
+        # All NICs may have slowed since the last reference.
+        if only_clears and not _NEARLY_FILLED * capacity <= rate + min(others) <= _IMPOSSIBLE_GAIN * capacity:
+            return {}
         if not capacity:
             return {}
         # A reference shows how much an agent can send now. The probe of a virtual NIC reports its rate at any speed.
@@ -263,6 +268,13 @@ class Leader:
         if not self._references or current > _FILLED_BY_A_PROBE:
             return max(reference, current)
         return max(statistics.median(self._references), current / _MOST_BURST_GAIN)
+
+
+def _needs_reference(monitor: Monitor, source: Nic) -> bool:
+    """A reference leads to the same host, which no other NIC may reach where there is no switch."""
+    guess = float(monitor.capacity[source]) or monitor.current
+    is_measurable = monitor.knows_capacity or (guess and monitor.is_cabled(source))
+    return not is_measurable and _NEARLY_FILLED * guess <= _FILLED_BY_A_PROBE
 
 
 def _references(monitor: Monitor, source: Nic, destination: Nic) -> list[tuple[Nic, Nic]]:
