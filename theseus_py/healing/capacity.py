@@ -92,7 +92,8 @@ class Capacity:
         """
         speeds = self._speeds(sent, 0.0 if is_fast else MIN_BACKLOG)
         now = upper_quartile(speeds) if self.are_most(len(speeds)) else 0.0
-        return (min(now, self._part) or now or self._part) * self._unit
+        # In a job of short bursts, the first few samples may well be those of a fault, which lengthens the backlogs.
+        return ((min(now, self._part) if self.is_known else now) or self._part) * self._unit
 
     def is_evenly_slow(self, sent: Vector) -> bool | None:
         """Whether all NICs in use are about equally slow in a long span; None if that does not tell.

@@ -279,6 +279,8 @@ class Evidence:
             return self._nothing
         expected = self._expected[number] = self.capacity.expected(sent, is_fast)
         self.current = float(expected.flat[0]) or self.current
+        if not expected.any() and not sent[0].any():  # a dead NIC stops the others, which leaves none to compare with
+            expected = self._expected[number] = np.full(self._ids.shape, self.current)
         # The NICs that send to a slow one are slow too, and they may be most of those with a backlog.
         if (usual := self.capacity.of_nics).flat[0] * _FAR_BELOW_USUAL > expected.flat[0] and not bursts:
             window = blame(sent, flows, usual, self._limit(number), whole, self._culprits)

@@ -163,3 +163,12 @@ def test_one_of_two_nics_is_named_although_bursts_are_too_short_to_learn_their_s
     job.set_faults([Fault("nic", (1, 1), left)])
     assert job.run(8.0, lambda: job.named), job.story("the slow NIC is not named")
     assert not job.leader.monitor.knows_capacity
+
+
+def test_flows_that_stand_still_are_probed_although_no_speed_was_learned() -> None:
+    monitor = Monitor(2, 2, probing=True)
+    flows = [(src, 1 - src, rail) for src in range(2) for rail in range(2)]
+    for window in range(200):
+        seen = dict.fromkeys(flows, (12.5e6, 0.6)) if window < 50 else dict.fromkeys(flows[1::2], (0.0, 1.0))
+        monitor.step(window * 0.02, seen)
+    assert monitor.probes and not monitor.usual

@@ -110,7 +110,9 @@ class Leader:
         self._speeds = self.monitor.speeds
         slow = self.layout.slow_nics(self.monitor.marked, self.monitor.named, self._speeds)[:_SLOW_NICS_SHOWN]
         # Health is a fraction of this, which is a guess until a lasting backlog has measured the NICs.
-        slow = [each | {"usual": float(self.monitor.capacity.max() or self.monitor.current)} for each in slow]
+        usual = float(self.monitor.capacity.max() or self.monitor.current)
+        usual = usual if self.monitor.knows_capacity else self._guess_capacity(0.0, usual)
+        slow = [each | {"usual": usual} for each in slow]
         self._causes = self.monitor.causes
         others = [self.layout.describe(each) for each in self._causes if each.kind != "nic"][:_SLOW_NICS_SHOWN]
         rate = self._rate()
