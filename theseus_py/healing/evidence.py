@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -186,7 +186,7 @@ class Evidence:
             self._asked = {nic: at + 1 for nic, at in self._asked.items()}
         self._guide(marked, self.guidance.epoch)
 
-    def find_outlier(self, at: float, named: Iterable[Nic]) -> dict[Nic, float]:
+    def find_outlier(self, at: float, named: Collection[Nic]) -> dict[Nic, float]:
         """Follows `add`, with a time that includes pauses. Returns the speed of a NIC that flows prove faulty."""
         self.outlier.questions = []
         if self._shortest is None or (self.capacity.is_given and not self._paths.are_too_fast):
@@ -195,6 +195,8 @@ class Evidence:
         nics = fast_senders(sent, self._limits.spans[0][0], self.capacity)
         if len(nics) and upper_quartile(sent[0, nics] / sent[2, nics]) < SLOWER * self.capacity.usual:
             nics = nics[:0]  # most are slow, so none explains all
+        if len(self._marked.keys() - named) > 1:
+            nics = nics[:0]  # plans around several suspects load the NICs unevenly
         found = self.outlier.take(at, self._shortest, nics, [host * rails + rail for host, rail in named])
         self._guide(self._marked, self.guidance.epoch)
         return found
@@ -279,7 +281,8 @@ class Evidence:
             return self._nothing
         expected = self._expected[number] = self.capacity.expected(sent, is_fast)
         self.current = float(expected.flat[0]) or self.current
-        if not expected.any() and not sent[0].any():  # a dead NIC stops the others, which leaves none to compare with
+        # A dead NIC stops the others, which leaves none to compare with. A short span may only have a lost packet.
+        if number >= FINE and not expected.any() and not sent[0].any():
             expected = self._expected[number] = np.full(self._ids.shape, self.current)
         # The NICs that send to a slow one are slow too, and they may be most of those with a backlog.
         if (usual := self.capacity.of_nics).flat[0] * _FAR_BELOW_USUAL > expected.flat[0] and not bursts:

@@ -216,9 +216,9 @@ class Leader:
     def probe_begun(self, flow: AnyFlow, request: Request) -> None:
         self._probing[request.flow], self._awaited[request.flow] = flow, self._now
         assert self.monitor is not None
-        source = ends_of(flow)[0]
-        is_unscaled = request.reference is None and not self.monitor.capacity[source]
-        self._has_old_reference[request.flow] = is_unscaled and _needs_reference(self.monitor, source)
+        lacks_reference = request.reference is None and _needs_reference(self.monitor, ends_of(flow)[0])
+        is_of_marked = not self.monitor.marked.keys().isdisjoint(ends_of(flow))
+        self._has_old_reference[request.flow] = lacks_reference and bool(self._references) and not is_of_marked
         self._budget.begin(self._now, flow, request.reference is not None, self.monitor.current)
 
     def _probe_result(self, host: str, row: ProbeRow, monitor: Monitor) -> dict[AnyFlow, Probe]:
@@ -244,7 +244,7 @@ class Leader:
         if not monitor.knows_capacity:
             capacity = self._guess_capacity(reference or 0.0, capacity or monitor.current)
         # All NICs may have slowed since the last reference.
-        if only_clears and not _NEARLY_FILLED * capacity <= rate + min(others) <= _IMPOSSIBLE_GAIN * capacity:
+        if only_clears and not _NEARLY_FILLED * capacity <= rate + max(others) <= _IMPOSSIBLE_GAIN * capacity:
             return {}
         if not capacity:
             return {}
