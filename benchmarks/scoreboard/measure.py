@@ -163,9 +163,11 @@ class _Trial:
         return made
 
     def recovered(self, phase: Phase, least: int, most: int) -> Phase:
-        """Returns `phase` with the steps that follow it, until the NIC has its load again."""
+        """Returns `phase` with the steps that follow it, until the NIC has its load again and counts as healthy."""
         failure, shares = "", list[float]()
-        while not failure and len(shares) < (least if self._is_back(shares) else most):
+        while not failure and len(shares) < most:
+            if len(shares) >= least and self._is_back(shares) and not self._reports_a_slow_nic():
+                break
             old = self._job.bed.bytes()[HOST]
             failure = self.advance(1, self._patience)
             shares.append(self._share_since(old))
@@ -179,6 +181,9 @@ class _Trial:
         """Whether the job still takes a NIC for slow, by its traffic or by its report."""
         if len(phase.later_shares) == LONGEST_RECOVERY and not self._is_back(phase.later_shares):
             return True
+        return self._reports_a_slow_nic()
+
+    def _reports_a_slow_nic(self) -> bool:
         report = self._job.report()
         return report is not None and any(map(report.is_slow, report.faults))
 

@@ -32,7 +32,7 @@ class Wants:
         if agent.replica is not None and agent.replica.is_leader:
             agent.prober.want("h0", "h1", 0, 1)
         for _, _, rate, reference, at in agent.prober.rows():
-            if at != self._said:
+            if reference and at != self._said:
                 self._said = at
                 print(rate, reference, flush=True)
 

@@ -58,7 +58,7 @@ def bursts_in(sent: Vector, span: int, limits: Limits, capacity: Capacity) -> Bu
     # A slower network needs as much busy time for a threshold as in a job that never pauses (history.py).
     grades = [grade for grade in (STEADY, FINE) if busy * windows >= BUSY * limits.spans[grade][0]]
     nics = np.flatnonzero((summed > 0) & (longest >= MIN_BACKLOG * busy))
-    if busy < BUSY and grades and capacity.are_most(len(nics)):
+    if busy < BUSY and grades and (capacity.are_most(len(nics)) or capacity.are_only_two(len(nics))):
         return Bursts(busy, grades[-1], False, upper_quartile(moved[nics] / summed[nics]))
     return None
 

@@ -63,11 +63,13 @@ class Capacity:
         """Whether the usual speed is known, and not only the current one."""
         return self.is_given or len(self._samples) >= _FEW_LOOKS
 
-    def learn(self, sent: Vector, is_usual: bool, is_fast: bool = False) -> None:
+    def learn(self, sent: Vector, is_usual: bool, is_fast: bool = False, of_bursts: float = 0.0) -> None:
         """Takes in the `blame.totals` of the shortest span. Call it once per window.
 
         While a NIC is slow, the job is not `is_usual`: the others may wait for it, and only raise a known speed.
         `is_fast`: the span has fast bursts (bursts.py), which need not fill it.
+        `of_bursts`: a flow's bytes per second in the recent bursts of a job with pauses. Few of these may last long
+        enough for a sample, unless a stall or a fault lengthens them.
         """
         self._windows += 1
         self._used_until[sent[2] > 0] = self._windows + _UNUSED_WINDOWS
@@ -76,6 +78,8 @@ class Capacity:
         # A NIC's busy time lies between its longest backlog and the sum of all. It is known where these are close.
         speeds = self._speeds(sent, _FULL_TIME * (np.minimum(sent[1], 1.0) if is_fast else 1.0))
         if not self.are_most(len(speeds), 1) or (part := _quantile(speeds, 0.5)) <= 0:
+            return
+        if not is_fast and part < _SLOW * of_bursts:
             return
         self._recent.append(part)
         if (is_usual and part > _COLLAPSED * self._part) or not self.is_known:
@@ -92,6 +96,8 @@ class Capacity:
         """
         speeds = self._speeds(sent, 0.0 if is_fast else MIN_BACKLOG)
         now = upper_quartile(speeds) if self.are_most(len(speeds)) else 0.0
+        if self.are_only_two(len(speeds)) and not self.is_known:
+            now = max(float(speeds.max()), self._part)
         # In a job of short bursts, the first few samples may well be those of a fault, which lengthens the backlogs.
         return ((min(now, self._part) if self.is_known else now) or self._part) * self._unit
 
@@ -113,6 +119,10 @@ class Capacity:
     def are_most(self, nics: int, fewest: int = _MIN_REFERENCES) -> bool:
         """Half of the NICs are not enough: one slow NIC or rank may hold back just these, while the others wait."""
         return nics >= fewest and 2 * nics > self._used()
+
+    def are_only_two(self, nics: int) -> bool:
+        """Whether just these two of several NICs send, as between the stages of a pipeline. The faster is a reference."""
+        return nics == self._used() == 2 and self._unit.shape[1] > 1
 
     def _used(self) -> int:
         return int(np.count_nonzero(self._used_until > self._windows))

@@ -346,7 +346,7 @@ class Causes:
                 continue
             case = self._cases[nic]
             case.is_doubtful |= bool(self.named)
-            if case.rivals is None or case.partners <= self.named.keys():
+            if case.rivals is None or case.partners <= self.named.keys() or set() < case.users <= self.named.keys():
                 continue  # not measured, like an inherited mark, or explained
             if (case.is_doubtful or health > _MILD) and now - case.since < _DOUBT_SECONDS:
                 continue

@@ -262,7 +262,7 @@ class Evidence:
         is_fast = bursts is not None and bursts.is_fast
         self.has_fast_bursts |= is_fast
         if number == 0:
-            self.capacity.learn(sent, not self._marked, is_fast)
+            self.capacity.learn(sent, not self._marked, is_fast, self._bursts[-1].goodput if self._bursts[-1] else 0.0)
             self._note_usual()
             self._note_avoided(flows)
             self._note_straggler(flows)
@@ -358,7 +358,10 @@ class Evidence:
     def _note_suspects(self, number: int) -> None:
         """Records the suspects of a span, using the shorter spans' evidence on the same NICs."""
         last, bursts = self._looks[number], self._bursts[number]
-        if bursts and not self.capacity.are_most(int((self._latest_at[0] >= self._times[-1] - PAUSE_SECONDS).sum())):
+        if not (last.blamed or last.tied):
+            return
+        senders = int((self._latest_at[0] >= self._times[-1] - PAUSE_SECONDS).sum())
+        if bursts and not (self.capacity.are_most(senders) or self.capacity.are_only_two(senders)):
             return  # the span's bursts are over, and what a few NICs send now may be of another kind
         grade = bursts.grade if bursts else number
         for nic in last.blamed | last.tied:

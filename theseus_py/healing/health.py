@@ -137,6 +137,11 @@ class Monitor:
         return self._causes.named
 
     @property
+    def suspected(self) -> Collection[Nic]:
+        """Returns the NICs whose flows are slow, and that wait for probes."""
+        return self._suspicions.keys()
+
+    @property
     def speeds(self) -> dict[Nic, float]:
         """Returns the measured speeds of the named NICs, which their health understates (gauge.py)."""
         states = ((nic, ways, self._nics[nic]) for nic, ways in self.named.items())
@@ -331,11 +336,17 @@ class Monitor:
         faster_at = min(self._nics[nic].answered_at, self._paths.exceeded_at((nic, suspicion.way), suspicion.left))
         if now - faster_at < 2 * self.settings.confirm_timeout:
             return False  # its probes do get through, in their turn
+        if any(self._slow_partners(rival) > self._slow_partners(nic) == 1 for rival in suspicion.rivals):
+            return False  # its partner has been slow with another NIC too
         is_unbroken = now - self._nics[nic].suspected_since >= self.settings.confirm_timeout
         if len(self._seen.rivals.get(nic, ())) > 2 or not (suspicion.is_credible or is_unbroken):
             return False
         # A slow rank or trunk slows all NICs of a host, and no plan helps then.
         return not self._causes.is_whole_host(nic, suspicion.lasting_health, self.marked)
+
+    def _slow_partners(self, nic: Nic) -> int:
+        readings = (each for way in range(2) for each in self._paths.against((nic, way)).items())
+        return len({partner for partner, each in readings if each.is_firm})
 
     def _confirmed(self, now: float, nic: Nic, left: float | None, is_firm: bool) -> float | None:
         """Tracks a suspicion, which is `left` in this window. Returns the NIC's health once it is confirmed."""

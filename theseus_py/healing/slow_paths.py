@@ -136,7 +136,7 @@ class SlowPaths:
         # An end may also have recovered since the last measurement. A flow that stands still is none.
         # Failover measures too, but seldom, which must do where no probe can.
         retried_at = -math.inf if reading.probes else reading.avoided_at - SURVEY_SECONDS
-        return not doubted and max(reading.measured_at, retried_at) >= reading.accused_at
+        return not doubted and max(reading.measured_at, retried_at) > reading.accused_at
 
     def _speed(self, path: Path) -> float:
         """Rounds a path's speed, because all hosts are told of each change. Only a broken path gets 0."""

@@ -161,7 +161,8 @@ class HostJudge:
         ours = np.searchsorted(self._ids, src)
         limit = self._limits.threshold(number, bool(self.rates)) * capacity[ours]
         is_slow = (load < limit) & (backlogged >= BUSY * backlogged.max())
-        if not (self.rates or self._guidance.usual):
+        is_alone = len(src) == 1 and number >= FINE  # only the leader has a flow to compare it with
+        if not (self.rates or self._guidance.usual or is_alone):
             is_slow &= (backlogged >= BUSY) | (goodput < SLOWER * goodput.max())
         chosen = (dst[:, None] == self._guidance.watched).any(axis=1)
         for wanted in filter(np.count_nonzero, (is_slow, avoided > 0)):

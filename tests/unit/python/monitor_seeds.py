@@ -1,6 +1,6 @@
 """Counts the outcomes of the monitor's simulations over many seeds, and exits with 1 if a healthy part was named.
 
-usage: PYTHONPATH=.:tests python -m unit.python.monitor_seeds steady|training FIRST-LAST
+usage: PYTHONPATH=.:tests python -m unit.python.monitor_seeds steady|training|bursts FIRST-LAST
 """
 
 from __future__ import annotations
@@ -19,7 +19,14 @@ def steady(seed: int) -> str:
 
 
 def training(seed: int) -> str:
-    steps, seconds = test_healing_training.simulate(seed)
+    return in_words(*test_healing_training.simulate(seed))
+
+
+def bursts(seed: int) -> str:
+    return in_words(*test_healing_training.simulate_short_bursts(seed))
+
+
+def in_words(steps: float, seconds: float) -> str:
     limits = (f"within {3 * n} steps or {2 * n} s" for n in (1, 2) if steps <= 3 * n or seconds <= 2 * n)
     return f"right, named {next(limits, 'later')}"
 
@@ -29,7 +36,7 @@ def main(kind: str, seeds: str) -> int:
     outcomes = defaultdict(list)
     for seed in range(first, last + 1):
         try:
-            outcome = {"steady": steady, "training": training}[kind](seed)
+            outcome = {"steady": steady, "training": training, "bursts": bursts}[kind](seed)
         except AssertionError as error:
             outcome = WRONG if str(error).startswith("the healthy") else str(error).partition(":")[0]
         outcomes[outcome].append(seed)

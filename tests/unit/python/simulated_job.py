@@ -235,7 +235,8 @@ class Job:
         (probe, others, seconds), *references = map(self._measure, request.paths)
         left = left_of(probe, references[0][0] if references else None)
         end = self.now + seconds + sum(each[2] for each in references)
-        row = None if left is None else (request.dst, request.rail, *left, round(end * 1e9), *others)
+        alone = references[0][0].rate if references else 0.0
+        row = None if left is None else (request.dst, request.rail, *left, round(end * 1e9), *others, alone)
         self._running.append((end, request, row))
         if os.environ.get("THESEUS_TEST_SEEDS"):
             ends = " > ".join(address[5:] for address in request.paths[0])
@@ -284,7 +285,7 @@ class Training(Job):
         if not self.heals:
             self._planned = {}
         super().set_faults(faults)
-        self._burst = self.step * self.share / self.speed
+        self._burst = self.step * self.share / max(self.speed, 1e-4)
 
     def run_steps(self, steps: float, seconds: float, until: Callable[[], object] = lambda: False) -> bool:
         """Runs for so many steps or seconds, whichever is longer. Returns whether `until` came true."""

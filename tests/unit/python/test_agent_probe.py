@@ -151,8 +151,8 @@ def test_a_slow_path_is_told_from_a_fast_one(rate: float, most: float) -> None:
     run(scenario)
 
 
-def test_a_dead_path_is_zero_and_two_are_nothing() -> None:
-    """Nobody there, or one who says nothing: 0. Where the reference is no better, no result."""
+def test_a_dead_path_is_zero_and_no_reference() -> None:
+    """Nobody there, or one who says nothing: 0."""
 
     async def scenario() -> None:
         async with Pair() as pair:
@@ -163,7 +163,8 @@ def test_a_dead_path_is_zero_and_two_are_nothing() -> None:
                 ((*_, found, reference, _at),) = await pair.probe(DEGRADED, OTHER)
                 assert found == 0 and reference > 0  # type: ignore[operator]
         async with Pair() as pair:
-            assert await pair.probe(FINE, DEGRADED) == []
+            ((*_, found, reference, _at),) = await pair.probe(FINE, DEGRADED)
+            assert found > 0 and reference is None
         async with Pair() as pair:
             ((*_, found, reference, _at),) = await pair.probe(DEGRADED, None)
             assert (found, reference) == (0, None)
@@ -201,10 +202,11 @@ def test_the_rate_skips_what_a_bucket_lets_through() -> None:
         ((4, 0.1), (10, 0), (4, 10)),  # as good as alone on both
         ((4, 0), (1, 9), (4, 10)),  # others on the reference
         ((10, 1), (0.5, 9.5), (10, 10)),
-        ((1, 9), (10, 0), None),  # others on a NIC of the probe, which is sound
+        ((1, 9), (10, 0), (1, 10)),  # others on a NIC of the probe, which the leader adds
         ((1, 2), (10, 1), (1, 10)),  # others on it, and yet it carries little
         ((0, 0.1), (10, 0), (0, 10)),
-        ((4, 0), (0, 10), None),
+        ((4, 0), (0, 10), (4, None)),
+        ((0, 0), (0, 10), None),
         ((0, 9), None, (0, None)),
     ],
 )

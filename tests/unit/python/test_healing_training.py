@@ -42,6 +42,32 @@ def simulate(seed: int) -> tuple[float, float]:
     return delay
 
 
+def simulate_short_bursts(seed: int) -> tuple[float, float]:
+    """Takes one NIC of a slow network through several faults. Returns the most steps and seconds until it was named."""
+    draw = random.Random(seed)
+    shape = Shape(*draw.choice(((2, 2), (2, 2), (2, 4), (4, 2))), True, False, False, False, direct=False)
+    step, share = draw.choice(((0.2, 0.15), (0.3, 0.1), (0.5, 0.08)))
+    job = Training(shape, 12.5e6, seed, step=step, share=share, heals=False, window=0.02)
+    job.run(draw.uniform(2, 5))
+    nic, delay = (draw.randrange(shape.hosts), draw.randrange(shape.rails)), (0.0, 0.0)
+    for left in draw.sample((0.4, 0.1, 0.0), 2):
+        job.set_faults([Fault("nic", nic, left)])
+        began = job.steps, job.now
+        assert job.run(15.0, lambda: nic in job.named), job.story("the slow NIC is not named")
+        delay = max(delay, (job.steps - began[0], job.now - began[1]))
+        job.run(draw.uniform(1, 6))
+        job.set_faults(())
+        assert job.run(30.0, lambda: job.is_calm), job.story("a mark stays")
+        job.run(1.0)
+    return delay
+
+
+@pytest.mark.parametrize("seed", range(int(SEEDS[0]), int(SEEDS[-1]) + 1))
+@pytest.mark.slow
+def test_each_fault_is_named_on_a_network_of_unknown_speed(seed: int) -> None:
+    simulate_short_bursts(seed)
+
+
 @pytest.mark.parametrize("seed", range(int(SEEDS[0]), int(SEEDS[-1]) + 1))
 @pytest.mark.slow
 def test_a_slow_nic_is_named_until_it_is_repaired(seed: int) -> None:

@@ -69,7 +69,8 @@ class Job:
                 self.leader.probe_begun(flow, request)
                 rate, *others = (RATE * each for each in prober(*ends_of(flow)))
                 reference = None if request.reference is None else self.reference
-                probes[request.src].append((request.dst, request.rail, rate, reference, round(self.now * 1e9), *others))
+                row = request.dst, request.rail, rate, reference, round(self.now * 1e9), *others, reference or 0.0
+                probes[request.src].append(row)
             directive = self.leader.directive
             self.verdicts = [
                 judge.step(own, directive.guidance) for judge, own in zip(self.judges, counts, strict=True)

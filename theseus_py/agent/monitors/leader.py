@@ -13,7 +13,7 @@ import msgspec
 from theseus_py.agent.monitors.messages import Directive, Memory, ProbeRow, Report
 from theseus_py.agent.monitors.probe_budget import RESULT_SECONDS, ProbeBudget
 from theseus_py.agent.peers.probe import Path, Request
-from theseus_py.healing.blame import AnyFlow, Nic, ends_of
+from theseus_py.healing.blame import AnyFlow, Nic, ends_of, flow_between
 from theseus_py.healing.causes import Cause
 from theseus_py.healing.health import Monitor
 from theseus_py.healing.layout import Inventory, Layout
@@ -52,6 +52,7 @@ class Leader:
         self._awaited: dict[tuple[str, str, int], float] = {}  # when the probes without a result yet began
         self._references: deque[float] = deque(maxlen=8)  # the latest, in bytes per second
         self._has_old_reference: dict[tuple[str, str, int], bool] = {}  # of the probes without a result yet
+        self._reference_of: dict[tuple[str, str, int], AnyFlow] = {}  # likewise
         self._fastest = 0.0  # the highest `Monitor.current` so far
         self._budget = ProbeBudget()
         self._now = 0.0
@@ -210,7 +211,7 @@ class Leader:
             addresses = tuple(Path(layout.nic(here).address, layout.nic(there).address) for here, there in paths)
             reference = paths[1][0][1] if len(paths) > 1 else None
             requests[flow] = Request(self.hosts[flow.src], self.hosts[flow.dst], flow.rail, reference, addresses)
-        allowed = self._budget.allow(self._now, list(requests), monitor.marked, monitor.settings.trial)
+        allowed = self._budget.allow(self._now, list(requests), monitor.marked, monitor.settings.trial, monitor.named)
         return {flow: requests[flow] for flow in allowed}
 
     def probe_begun(self, flow: AnyFlow, request: Request) -> None:
@@ -219,11 +220,17 @@ class Leader:
         lacks_reference = request.reference is None and _needs_reference(self.monitor, ends_of(flow)[0])
         is_of_marked = not self.monitor.marked.keys().isdisjoint(ends_of(flow))
         self._has_old_reference[request.flow] = lacks_reference and bool(self._references) and not is_of_marked
+        self._reference_of.pop(request.flow, None)
+        if request.reference is not None:
+            self._reference_of[request.flow] = flow_between(*_references(self.monitor, *ends_of(flow))[0])
         self._budget.begin(self._now, flow, request.reference is not None, self.monitor.current)
 
     def _probe_result(self, host: str, row: ProbeRow, monitor: Monitor) -> dict[AnyFlow, Probe]:
-        """Returns a new result as a fraction of its reference probe, or of the NIC's capacity."""
-        dst, rail, rate, reference, at, *others = row
+        """Returns a new result as a fraction of its reference probe, or of the NIC's capacity.
+
+        A fast reference is a result too, since it clears the NICs at its ends.
+        """
+        dst, rail, rate, reference, at, *others, reference_alone = row
         key = host, dst, rail
         flow = self._probing.get(key)
         is_new, self._probed[key] = self._probed.get(key) != at, at
@@ -231,6 +238,8 @@ class Leader:
             return {}
         self._awaited.pop(key, None)
         self._budget.finish(self._now, flow, rate, others)
+        reference_flow = self._reference_of.pop(key, None)
+        only_clears = self._has_old_reference.pop(key, False) or (reference_flow is not None and not reference)
         # If both are that fast, the flows are slow because of their ranks.
         if reference and self._fastest >= _VERY_SLOW and min(rate, reference) <= _IMPOSSIBLE_GAIN * self._fastest:
             if rate > _IMPOSSIBLE_GAIN * self._fastest:
@@ -240,7 +249,6 @@ class Leader:
         if reference and reference / _NEARLY_FILLED < rate <= _MOST_BURST_GAIN * monitor.current:
             reference = rate  # the reference may have passed a slow NIC that is not marked yet
         capacity = float(monitor.capacity[flow.src, rail])
-        only_clears = self._has_old_reference.pop(key, False)
         if not monitor.knows_capacity:
             capacity = self._guess_capacity(reference or 0.0, capacity or monitor.current)
         # All NICs may have slowed since the last reference.
@@ -248,6 +256,8 @@ class Leader:
             return {}
         if not capacity:
             return {}
+        is_fast = reference and reference_alone >= PROBE_HEALTHY * capacity
+        cleared = {reference_flow: Probe(1.0)} if reference_flow and is_fast else {}
         # A reference shows how much an agent can send now. The probe of a virtual NIC reports its rate at any speed.
         assert self.layout is not None
         most = reference or (capacity if self.layout.is_virtual else _FILLED_BY_A_PROBE)
@@ -257,7 +267,7 @@ class Leader:
         for way, nic in enumerate(ends_of(flow)):
             if nic in monitor.marked and probe.carried(way) >= PROBE_HEALTHY:
                 self._budget.refund(self._now, nic, way)
-        return {flow: probe}
+        return {flow: probe} | cleared
 
     def _guess_capacity(self, reference: float, current: float) -> float:
         """Returns a NIC's speed while no lasting backlog has measured it.
@@ -285,7 +295,10 @@ def _references(monitor: Monitor, source: Nic, destination: Nic) -> list[tuple[N
     pairs = [((source[0], here), (destination[0], there)) for here in rails if here != source[1] for there in rails]
     pairs = [pair for pair in pairs if pair[0][1] == pair[1][1] or monitor.connects(*pair)]
     usable = [pair for pair in pairs if all(monitor.ids[nic] and nic not in monitor.marked for nic in pair)]
-    # The destination of a probe across rails may be healthy, but it may be the suspect as well.
-    return sorted(
-        usable, key=lambda pair: (pair[1] == destination, not monitor.connects(*pair), pair[0][1] != pair[1][1])
-    )
+
+    def order(pair: tuple[Nic, Nic]) -> tuple[bool, ...]:
+        is_suspected = any(nic in monitor.suspected for nic in pair)
+        # The destination of a probe across rails may be healthy, but it may be the slow NIC as well.
+        return is_suspected, pair[1] == destination, not monitor.connects(*pair), pair[0][1] != pair[1][1]
+
+    return sorted(usable, key=order)

@@ -11,7 +11,7 @@ from theseus_py.healing.verdict import Guidance, Verdict
 __all__ = ["INVENTORY_SECONDS", "Directive", "Memory", "ProbeRow", "Report"]
 
 INVENTORY_SECONDS = 1.0  # a host repeats its inventory at this interval, in case the leader has lost it
-ProbeRow = tuple[str, int, float, float | None, int, float, float]  # Prober.rows, then Prober.others
+ProbeRow = tuple[str, int, float, float | None, int, float, float, float]  # Prober.rows, then Prober.others
 
 
 class Directive(msgspec.Struct, frozen=True):

@@ -7,7 +7,7 @@ network, the monitor's questions stay open, and it would probe without end.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from theseus_py.agent.peers.probe import PROBE_BYTES, PROBE_SECONDS
 from theseus_py.healing.blame import AnyFlow, Nic, ends_of
@@ -52,12 +52,21 @@ class ProbeBudget:
         self._fast_at: dict[tuple[Nic, int | None], float] = {}
         self._marked: Mapping[Nic, float] = {}
         self._unused: set[Nic] = set()
+        self._named: set[Nic] = set()
+        self._is_concluded = False  # a NIC has been named, or is so no longer, and nothing else was asked since
         self._busy_at: dict[Nic, float] = {}  # the health that a NIC had when its last probe met the job's traffic
         self._was_marked = False  # an end of the last probe that the budget had to afford
         self._last_cost = PROBE_SECONDS / 10  # a low guess, since the first probes may meet a dead NIC
         self._current_cost = 0.0  # of one connection, at the speed that the NICs have now
 
-    def allow(self, now: float, wanted: Sequence[AnyFlow], marked: Mapping[Nic, float], least: float) -> list[AnyFlow]:
+    def allow(
+        self,
+        now: float,
+        wanted: Sequence[AnyFlow],
+        marked: Mapping[Nic, float],
+        least: float,
+        named: Collection[Nic] = (),
+    ) -> list[AnyFlow]:
         """Returns the probes that may begin. Plans leave out the `marked` NICs whose health is below `least`.
 
         Those are always probed: that costs little, and else a plan would have to try them.
@@ -66,7 +75,8 @@ class ProbeBudget:
             self._give_up(now, flow)
         for nic in [nic for nic, left in self._marked.items() if marked.get(nic, 1.0) > left]:
             self.refund(now, nic)
-        self._marked = dict(marked)
+        self._is_concluded |= self._named != set(named)
+        self._marked, self._named = dict(marked), set(named)
         self._unused = {nic for nic, left in marked.items() if left < least and self._busy_at.get(nic) != left}
         free = [flow for flow in wanted if self._is_free(flow)]
         if others := [flow for flow in wanted if not self._is_free(flow)]:
@@ -111,7 +121,9 @@ class ProbeBudget:
         self._fast_at[nic, way] = now
 
     def _follow_search(self, now: float, wanted: Sequence[AnyFlow]) -> None:
-        """A search ends with a pause, and does not count while its probes cost little."""
+        """A search ends with a pause or a conclusion, and does not count while its probes cost little."""
+        if self._is_concluded and any(self._named.isdisjoint(ends_of(flow)) for flow in wanted):
+            self._search_began, self._is_concluded = now, False
         if now - self._searched_at > SEARCH_SECONDS or self._allowance.left(now) > PROBE_SECONDS / 2:
             self._search_began = now
         nics = {nic: now for flow in wanted for nic in ends_of(flow)}
@@ -124,7 +136,7 @@ class ProbeBudget:
         self._search_began = max(self._search_began, now - SEARCH_SECONDS + RESULT_SECONDS)
 
     def _give_up(self, now: float, flow: AnyFlow) -> None:
-        """A probe with a reference has no result if the job's traffic has crowded it, but it has delayed the job."""
+        """A probe with a reference has no result if both time out behind the job's packets, but has delayed the job."""
         if self._running.pop(flow)[1] and not self._is_free(flow):
             self._charge(now, self._last_cost, 2 * self._current_cost)
 

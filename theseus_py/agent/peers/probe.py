@@ -10,7 +10,7 @@ health regardless of how fast Python can send. Over the connections (channel.py,
                    others, 16 bytes of HMAC-SHA256 over these
 
 A probe that competes with ranks gets little bandwidth (measured: 1/26 of a NIC beside four flows). The other traffic on
-the busier NIC is therefore added to a reference, and a probe of a busy NIC is discarded.
+the busier NIC is therefore added to a reference, and reported beside a probe.
 
 A virtual NIC (THESEUS_NIC_RATE) is a token bucket inside the ranks, which a probe does not pass. Each end therefore
 reports its bucket's current rate, and a probe that does not arrive has no result.
@@ -46,6 +46,7 @@ _ANSWER_SECONDS = 0.05  # the part of it that is reserved for the answer
 # Behind the job's packets on a very slow NIC, the handshake and the answer alone take longer. They get the time in
 # which a healthy NIC would carry a probe, up to this.
 _MOST_EXTRA_SECONDS = 1.0
+_LATE_ANSWER_SECONDS = 0.4  # at least this much extra once the handshake has shown that the path is not dead
 _BURST_PART = 0.2  # of its time, in which a probe that does not arrive whole has used up a burst
 _QUERY_SECONDS = 0.1  # for the rate of a virtual NIC
 _UNLIMITED = 1e15  # bytes per second
@@ -63,7 +64,6 @@ _REQUEST = struct.Struct("<HH")
 _NO_REFERENCE = 0xFFFF
 _HEADERS = 1.06  # wire bytes per payload byte, including the reverse direction's acknowledgements
 _CROWDED = 0.25  # other traffic above this fraction of a probe's rate means contention
-_MUCH = 0.5  # total NIC load, relative to the reference, above which contention explains a slow probe
 _FAILURES = (OSError, TimeoutError, asyncio.TimeoutError, EOFError)
 
 
@@ -183,13 +183,12 @@ class Measured(NamedTuple):
 
 
 def left_of(probe: Measured, reference: Measured | None) -> tuple[float, float | None] | None:
-    """Returns the bytes/s of the probe and of the reference; None if the measurement is inconclusive."""
+    """Returns the bytes/s of the probe, and of the reference if that has arrived; None if neither has."""
     if reference is None:
         return probe.rate, None
-    most = sum(reference) if reference.crowded else reference.rate
-    if reference.rate == 0 or (probe.crowded and sum(probe) > _MUCH * most):
-        return None
-    return probe.rate, most
+    if reference.rate == 0:
+        return (probe.rate, None) if probe.rate > 0 else None
+    return probe.rate, sum(reference) if reference.crowded else reference.rate
 
 
 class _Meter:
@@ -232,7 +231,7 @@ class Prober:
         self._results: dict[tuple[str, int], tuple[float, float | None, int]] = {}
         self.virtual_nics: dict[str, int] = {}  # the rail of each of this host's virtual NICs, by address
         self.usual = 0.0  # bytes per second of a healthy NIC; 0: unknown
-        self._others: dict[tuple[str, int], tuple[float, float]] = {}  # during the last measurement of each flow
+        self._others: dict[tuple[str, int], tuple[float, float, float]] = {}
         self._virtual_rates: dict[tuple[str, bool], int] = {}
         channel.on_probe = self.answer
 
@@ -271,16 +270,16 @@ class Prober:
         """Returns [destination, rail, bytes/s, bytes/s of the reference, when (ns, this host's monotonic clock)].
 
         There is one row for the latest probe of each outgoing flow in the last 5 s. A rate of 0 means that nothing
-        arrived in half a second. The reference's rate is None if none was requested, and positive otherwise. A probe
-        has no row if its reference failed too or if other traffic crowded it out.
+        arrived in half a second. The reference's rate is None if none was requested or none arrived. A probe has no row
+        if both it and its reference failed.
         """
         oldest = time.monotonic_ns() - _KEPT_NS
         self._results = {flow: result for flow, result in self._results.items() if result[2] >= oldest}
         return [[*flow, *result] for flow, result in self._results.items()]
 
-    def others(self, dst: str, rail: int) -> tuple[float, float]:
-        """Returns the bytes per second of other traffic during the probe of a row: at its source and destination."""
-        return self._others.get((dst, rail), (0.0, 0.0))
+    def others(self, dst: str, rail: int) -> tuple[float, float, float]:
+        """Returns more bytes/s for a row: of other traffic at its source and destination, and of its reference alone."""
+        return self._others.get((dst, rail), (0.0, 0.0, 0.0))
 
     async def stop(self) -> None:
         """Cancels running probes and forgets all results."""
@@ -330,10 +329,10 @@ class Prober:
         await asyncio.sleep(self._own_turns.get(flow, -math.inf) + _INTERVAL_SECONDS - time.monotonic())
         self._own_turns[flow] = time.monotonic()
         try:
-            probe = await self._measure(request, request.rail)
+            probe, others = await self._measure(request, request.rail)
             if probe.rate == 0 and self.virtual_nics:
                 return
-            reference = None if request.reference is None else await self._measure(request, request.reference)
+            reference = None if request.reference is None else (await self._measure(request, request.reference))[0]
         except PermissionError as error:
             _log.warning("no probe of rail %d to %s: %s", request.rail, request.dst, error)
         except Exception:
@@ -341,25 +340,27 @@ class Prober:
         else:
             if (left := left_of(probe, reference)) is not None:
                 self._results[flow] = (*left, time.monotonic_ns())
+                self._others[flow] = (*others, reference.rate if reference else 0.0)
 
-    async def _measure(self, request: Request, rail: int) -> Measured:
-        """Returns rate 0 if nothing arrives. Raises PermissionError if the listener fails authentication."""
+    async def _measure(self, request: Request, rail: int) -> tuple[Measured, tuple[float, float]]:
+        """Returns the result, with rate 0 if nothing arrives, and the other traffic at each end.
+
+        Raises PermissionError if the listener fails authentication.
+        """
         path = self._path(request, rail)
         if path is None:
-            return Measured(0.0, 0.0)  # the members have changed
+            return Measured(0.0, 0.0), (0.0, 0.0)  # the members have changed
         meter = _Meter(lambda: self._traffic(path[0]), 0)
         extra = min(PROBE_BYTES / self.usual, _MOST_EXTRA_SECONDS) if self.usual > 0 else 0.0
         try:
-            there, own = await asyncio.wait_for(self._push(*path, extra), PROBE_SECONDS + extra)
+            there, own = await self._push(*path, extra)
         except PermissionError:
             raise
         except _FAILURES:
             there, own = Measured(0.0, 0.0), 0
         ends = (0.0, 0.0) if path[0] in self.virtual_nics else (meter.rate(own), there.others)
-        others = max(ends)
-        if rail == request.rail:
-            self._others[request.dst, rail] = ends[0] / _HEADERS, ends[1] / _HEADERS
-        return Measured(min(there.rate, await self._virtual_rate(path[0], incoming=False)), others)
+        rate = min(there.rate, await self._virtual_rate(path[0], incoming=False))
+        return Measured(rate, max(ends)), (ends[0] / _HEADERS, ends[1] / _HEADERS)
 
     async def _virtual_rate(self, address: str, *, incoming: bool) -> float:
         """Returns the bytes per second of the virtual NIC with an address; infinite for any other NIC."""
@@ -375,8 +376,9 @@ class Prober:
         """Returns the destination's measurement of one probe, and the bytes that arrived."""
         loop = asyncio.get_running_loop()
         sending = PROBE_SECONDS - _ANSWER_SECONDS
-        deadline = loop.time() + sending + extra / 2
-        end = await self._channel.open_probe(source, ip, port)
+        deadline = loop.time() + sending + max(extra, _LATE_ANSWER_SECONDS) / 2
+        answered_by = loop.time() + PROBE_SECONDS + max(extra, _LATE_ANSWER_SECONDS)
+        end = await asyncio.wait_for(self._channel.open_probe(source, ip, port), PROBE_SECONDS + extra)
         raw = end.writer.get_extra_info("socket")
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BYTES)
         # Discard unsent data on close, so that it does not keep loading a slow NIC.
@@ -384,7 +386,7 @@ class Prober:
         end.writer.write(_BUDGET.pack(max(0, int(min(sending, deadline - loop.time()) * 1e3))))
         sender = asyncio.ensure_future(_send(end.writer))
         try:
-            answer = await end.reader.readexactly(_ANSWER.size + _TAG)
+            answer = await asyncio.wait_for(end.reader.readexactly(_ANSWER.size + _TAG), answered_by - loop.time())
         finally:
             sender.cancel()
             end.writer.transport.abort()

@@ -28,6 +28,7 @@ _RETRY_SECONDS = 5.0
 _WAIT_SECONDS = 2.0
 _GLANCE_SECONDS = 0.05
 _HANG_SECONDS = 30.0
+_CHOICE_SECONDS = 10.0  # in which a leader names the copy that hosts share
 _OURS = re.compile(r".+-\d{8}T\d{6}Z-.+-[0-9a-f]{8}\.jsonl")
 
 
@@ -68,10 +69,11 @@ def prune(folder: Path, now: float) -> None:
 class RecordFile:
     """Appends lines. While that fails they wait in memory, and `problem` says why.
 
-    They also wait there while another host's copy of the record is in the same folder.
+    They also wait there while another host's copy of the record is in the same folder. A file that `may_defer`
+    begins only once that copy has been chosen, so that readers of the folder do not see files come and go.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, may_defer: bool = False) -> None:
         self.path = path
         self.problem = ""
         self._earlier = b""
@@ -82,6 +84,7 @@ class RecordFile:
         self._waiting = bytearray()
         self._changed = threading.Condition()
         self._is_closed = False
+        self._awaits_choice = may_defer
         self._other, self._missed_at = "", math.inf
         self._stands_by_for: Path | None = None
         self._thread = threading.Thread(target=self._run, name="record", daemon=True)
@@ -112,10 +115,10 @@ class RecordFile:
 
     def defer_to(self, name: str) -> None:
         """Keeps no file while the folder has the record of this name. With none, the whole file is written again."""
-        name = name if name != self.path.name and _OURS.fullmatch(name) and os.sep not in name else ""
+        other = name if name != self.path.name and _OURS.fullmatch(name) and os.sep not in name else ""
         with self._changed:
-            if name != self._other:
-                self._other = name
+            if other != self._other or (name and self._awaits_choice):
+                self._other, self._awaits_choice = other, False
                 self._changed.notify()
 
     def finish(self) -> None:
@@ -139,6 +142,8 @@ class RecordFile:
         self._is_read.set()
         with contextlib.suppress(OSError):
             prune(self.path.parent, time.time())
+        with self._changed:
+            self._changed.wait_for(lambda: self._is_closed or not self._awaits_choice, _CHOICE_SECONDS)
         is_last, other = False, ""
         while not is_last:
             self._busy_since = math.inf

@@ -28,6 +28,7 @@ _YIELD_SECONDS = 20.0  # for which the monitor's suspicions may outlast a low le
 _PACE_READINGS = 8
 _FLOWS_PER_READ = 256  # with more flows, the pages are read less often
 _LEARN_SECONDS = 1.0, 5.0  # the first process is looked at within this time, and a successor within that
+_GAIN_SECONDS = 10.0  # the net plugin may measure a gain this long before the monitor names the NIC
 
 
 class _Flows:
@@ -41,7 +42,7 @@ class _Flows:
         self._read_at = 0.0
         self.nics: list[NicInfo] = []
         self.count = 0
-        self.gained: set[int] = set()  # the NICs at both ends of flows whose detours have just measured faster
+        self.gained: dict[int, float] = {}  # by the NICs at both ends of a flow: when its detour has measured faster
         self.sent = self.backlogged = 0.0  # bytes per second, and the share of the time of the busiest flow
 
     @property
@@ -53,7 +54,8 @@ class _Flows:
         sent: Counter[int] = Counter()
         if self._page is None:
             return sent
-        rows, backlogged_ns, self.gained = self._page.read(), 0, set()
+        rows, backlogged_ns = self._page.read(), 0
+        self.gained = {nic: at for nic, at in self.gained.items() if now < at + _GAIN_SECONDS}
         if not self.nics or len(rows) != self.count:
             self.nics = nics_of(self._page.head())
         # Rows keep their places.
@@ -61,7 +63,7 @@ class _Flows:
             sent[row["nic"]] += max(0, row["bytes"] - before[0])
             backlogged_ns = max(backlogged_ns, row["backlogged_ns"] - before[1])
             if row["detour_gains"] > before[2]:
-                self.gained |= {row["nic"], row["peer_nic"]}
+                self.gained |= {row["nic"]: now, row["peer_nic"]: now}
         if self._read_at:
             self.sent = sent.total() / (now - self._read_at)
             self.backlogged = backlogged_ns / 1e9 / (now - self._read_at)
@@ -271,7 +273,7 @@ class Meter:
         return self._measured_at < self._yields_until
 
     def gained(self, slow: Iterable[int]) -> tuple[int, ...]:
-        """Returns those of the slow NICs around which the net plugin has just measured a gain."""
+        """Returns those of the slow NICs around which the net plugin has lately measured a gain."""
         return tuple(nic for nic in slow if any(nic in each.flows.gained for each in self._watched.values()))
 
     def first_client(self) -> Client | None:

@@ -118,6 +118,8 @@ class NetworkEvents:
             self._told[key].is_healed, self._told[key].health = True, event.health or 0.0
         elif event.what == "restored":
             self._told.pop(key, None)
+            # The same suspects would now be those of a new fault.
+            self._causes = {each: at for each, at in self._causes.items() if event.nic and at >= event.time}
 
     def events(
         self,
@@ -200,7 +202,6 @@ class NetworkEvents:
             if self._paths == "network" and has_gained and not any(c.get("open") for c in found.causes):
                 return [Event(now, "healed", "healed: the job's traffic now avoids the slow paths")]
         elif self._paths == "healed" and not found.causes and self._paths_log == found.log_id:
-            self._causes.clear()
             return [Event(now, "restored", "the slow paths are healthy again")]
         return []
 

@@ -214,7 +214,8 @@ class Recorder:
         if earlier is None:
             if self._file is not None:
                 self._file.finish()
-            self._file = RecordFile(new_path(self._folder, self._agent.job, self.name, time.time()))
+            path = new_path(self._folder, self._agent.job, self.name, time.time())
+            self._file = RecordFile(path, may_defer=all(each.rank > 0 for each in self._meter.processes))
         self._is_open, self._read_by = True, 0.0
         self._save_path()
         for encoded in earlier or ():
@@ -263,7 +264,7 @@ class Recorder:
 
     def _share_file(self) -> None:
         if self._file is not None and self._is_open:
-            self._file.defer_to("" if self._needs_own_file else self._names.file)
+            self._file.defer_to(self._file.path.name if self._needs_own_file else self._names.file)
 
     def evidence(self) -> bytes:
         """Returns this host's report for a diagnosis, as JSON."""
