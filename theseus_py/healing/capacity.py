@@ -121,7 +121,7 @@ class Capacity:
         return nics >= fewest and 2 * nics > self._used()
 
     def are_only_two(self, nics: int) -> bool:
-        """Whether just these two of several NICs send, as between the stages of a pipeline. The faster is a reference."""
+        """Whether just these two of several NICs send, as between the stages of a pipeline."""
         return nics == self._used() == 2 and self._unit.shape[1] > 1
 
     def _used(self) -> int:

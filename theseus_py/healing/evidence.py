@@ -358,10 +358,7 @@ class Evidence:
     def _note_suspects(self, number: int) -> None:
         """Records the suspects of a span, using the shorter spans' evidence on the same NICs."""
         last, bursts = self._looks[number], self._bursts[number]
-        if not (last.blamed or last.tied):
-            return
-        senders = int((self._latest_at[0] >= self._times[-1] - PAUSE_SECONDS).sum())
-        if bursts and not (self.capacity.are_most(senders) or self.capacity.are_only_two(senders)):
+        if not (last.blamed or last.tied) or (bursts and not self._have_most_just_sent()):
             return  # the span's bursts are over, and what a few NICs send now may be of another kind
         grade = bursts.grade if bursts else number
         for nic in last.blamed | last.tied:
@@ -387,6 +384,10 @@ class Evidence:
             if nic not in last.unverified:
                 self.verified.add(nic)
             self.ways.setdefault(nic, set()).update(last.ways[nic])
+
+    def _have_most_just_sent(self) -> bool:
+        senders = int((self._latest_at[0] >= self._times[-1] - PAUSE_SECONDS).sum())
+        return self.capacity.are_most(senders) or self.capacity.are_only_two(senders)
 
     def _clear_slow_hosts(self) -> None:
         """Clears hosts whose NICs all seem equally slow. The cause lies elsewhere, and no plan would help."""

@@ -1,18 +1,22 @@
 """Measures a marked NIC's speed for people: for events, the status and the report's estimate.
 
 Plans need a health that is never too high and seldom changes, so it is rounded down and may stay a third below the
-truth. Single probes and windows err both ways, so the speed is the median of the last few.
+truth. Single probes and windows err both ways, so the speed is the median of the last few. Recent probes go first,
+since a flow also waits for its receiver, whose requests cross the same slow NIC.
 """
 
 from __future__ import annotations
 
 import statistics
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Collection
 
 _READINGS = 15  # per direction
 _WINDOW_SECONDS = 0.5  # between two readings of flows, so that they span seconds and do not crowd out the probes
 _FAR = 2.0  # a health that differs by this factor shows that the NIC has changed since the readings
+_PROBES, _FEWEST_PROBES = 4, 2  # per direction, and in all
+_PROBE_SECONDS = 60.0  # for which a probe goes first
+_FAR_ABOVE_FLOWS = 3.5  # like _FAR, for probes and a health that flows have set
 
 
 class Gauge:
@@ -20,25 +24,33 @@ class Gauge:
 
     def __init__(self) -> None:
         self._readings: list[deque[tuple[float, float]]] = [deque(maxlen=_READINGS) for _ in range(2)]
+        self._probes: list[deque[tuple[float, float]]] = [deque(maxlen=_PROBES) for _ in range(2)]
 
     def begin(self, now: float, speed: float) -> None:
         """Takes in the reading for which a healthy NIC is marked."""
         for way, readings in enumerate(self._readings):
             readings.clear()
-            self.take_probe(now, way, speed)
+            self._probes[way].clear()
+            self.take_window(now, way, speed)
 
     def take_probe(self, now: float, way: int, speed: float) -> None:
         if speed > 0:  # otherwise it could not connect
             self._readings[way].append((now, speed))
+            self._probes[way].append((now, speed))
 
     def take_window(self, now: float, way: int, speed: float) -> None:
         """Takes in a window in which the NIC was backlogged throughout."""
-        if not self._readings[way] or now >= self._readings[way][-1][0] + _WINDOW_SECONDS:
-            self.take_probe(now, way, speed)
+        readings = self._readings[way]
+        if speed > 0 and (not readings or now >= readings[-1][0] + _WINDOW_SECONDS):
+            readings.append((now, speed))
 
-    def speed(self, ways: Iterable[int], health: float, changed_at: float) -> float:
+    def speed(self, ways: Collection[int], health: float, changed_at: float) -> float:
         """Returns the speed in the slow `ways` of a NIC that has had this health since `changed_at`."""
         readings = [each for way in ways for each in self._readings[way]]
+        oldest = max((at for at, _ in readings), default=0.0) - _PROBE_SECONDS
+        probes = [each for way in ways for at, each in self._probes[way] if at >= oldest]
+        if len(probes) >= _FEWEST_PROBES and health / _FAR <= statistics.median(probes) <= health * _FAR_ABOVE_FLOWS:
+            return round(statistics.median(probes), 3)
         if readings and not health / _FAR <= statistics.median(each for _, each in readings) <= health * _FAR:
             readings = [(at, each) for at, each in readings if at >= changed_at]
         if not readings or health == 0:

@@ -258,16 +258,19 @@ class Leader:
             return {}
         is_fast = reference and reference_alone >= PROBE_HEALTHY * capacity
         cleared = {reference_flow: Probe(1.0)} if reference_flow and is_fast else {}
+        return {flow: self._as_fractions(flow, (rate, *others), reference, capacity)} | cleared
+
+    def _as_fractions(self, flow: AnyFlow, rates: Sequence[float], reference: float | None, capacity: float) -> Probe:
         # A reference shows how much an agent can send now. The probe of a virtual NIC reports its rate at any speed.
-        assert self.layout is not None
+        assert self.layout is not None and self.monitor is not None
         most = reference or (capacity if self.layout.is_virtual else _FILLED_BY_A_PROBE)
         if most >= _NEARLY_FILLED * capacity:
             capacity = most = min(capacity, most)
-        probe = Probe(*(min(1.0, each / capacity) for each in (rate, *others, most)))
+        probe = Probe(*(min(1.0, each / capacity) for each in (*rates, most)))
         for way, nic in enumerate(ends_of(flow)):
-            if nic in monitor.marked and probe.carried(way) >= PROBE_HEALTHY:
+            if nic in self.monitor.marked and probe.carried(way) >= PROBE_HEALTHY:
                 self._budget.refund(self._now, nic, way)
-        return {flow: probe} | cleared
+        return probe
 
     def _guess_capacity(self, reference: float, current: float) -> float:
         """Returns a NIC's speed while no lasting backlog has measured it.

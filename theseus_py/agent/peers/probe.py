@@ -278,7 +278,7 @@ class Prober:
         return [[*flow, *result] for flow, result in self._results.items()]
 
     def others(self, dst: str, rail: int) -> tuple[float, float, float]:
-        """Returns more bytes/s for a row: of other traffic at its source and destination, and of its reference alone."""
+        """Returns a row's bytes/s of other traffic at its source and destination, and of its reference alone."""
         return self._others.get((dst, rail), (0.0, 0.0, 0.0))
 
     async def stop(self) -> None:
