@@ -138,15 +138,15 @@ def bottleneck_load(nic: Indices, goodput: Vector, backlogged: Vector) -> Vector
 
     It is 0 for a flow that got much less than another flow of the NIC, since that NIC is not its bottleneck.
     """
-    if not len(nic):
-        return np.zeros(0)
-    order = np.argsort(2.0 * nic + backlogged)
+    if np.count_nonzero(np.bincount(nic)) == len(nic):  # as in a ring
+        return goodput * (backlogged > 0)
+    order = (2.0 * nic + backlogged).argsort()
     nic, goodput, backlogged = nic[order], goodput[order], backlogged[order]
     is_first = np.concatenate(([True], nic[1:] != nic[:-1]))
-    starts, group = np.flatnonzero(is_first), np.cumsum(is_first) - 1
+    starts, group = is_first.nonzero()[0], is_first.cumsum() - 1
 
     def up_to(values: Vector) -> Vector:
-        sums: Vector = np.cumsum(values)
+        sums: Vector = values.cumsum()
         before: Vector = (sums - values)[starts][group]
         return sums - before
 

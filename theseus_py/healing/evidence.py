@@ -49,6 +49,7 @@ _STRAGGLING_PART = 0.75
 _FAR_BELOW_USUAL = 0.5  # a current speed below this fraction of the usual one may be the work of a single NIC
 _EVEN_SECONDS = 8.0  # a network counts as evenly slow this long after a span has shown it, unless a NIC is fast again
 _USUAL_TOLERANCE = 0.05  # the hosts are told of a new usual speed if it differs by this fraction
+_NO_FLOWS = Flows(*(np.zeros(0, dtype=each) for each in (np.int64, np.int64, float, float, np.bool_, float)))
 
 
 class Evidence:
@@ -198,7 +199,8 @@ class Evidence:
         if len(self._marked.keys() - named) > 1:
             nics = nics[:0]  # plans around several suspects load the NICs unevenly
         found = self.outlier.take(at, self._shortest, nics, [host * rails + rail for host, rail in named])
-        self._guide(self._marked, self.guidance.epoch)
+        if self.outlier.questions:
+            self._guide(self._marked, self.guidance.epoch)
         return found
 
     def _drop_stalls(self, flows: Flows, bursts: Bursts) -> None:
@@ -304,6 +306,8 @@ class Evidence:
         sent[:, self._reported[1]] = nics[1:]
         sent = sent[:, :-1]
         rows = _table([verdict.flows[number] for verdict in verdicts], FLOW_COLUMNS)
+        if not rows.size:
+            return sent, _NO_FLOWS
         ends, is_known = self._index(rows[:2])
         is_known = is_known[0] & is_known[1]
         (src, dst), (goodput, backlogged, avoided, load) = ends[:, is_known], rows[2:, is_known]
@@ -343,9 +347,9 @@ class Evidence:
 
     def _note_straggler(self, flows: Flows) -> None:
         """Adds to `avoided` the NIC at which most backlogged flows end, while no known speed can judge it."""
-        ends = np.array((flows.src, flows.dst))[:, flows.backlogged >= BUSY]
-        if self.capacity.is_known or ends.shape[1] < _MIN_STRAGGLING_FLOWS:
+        if self.capacity.is_known or np.count_nonzero(flows.backlogged >= BUSY) < _MIN_STRAGGLING_FLOWS:
             return
+        ends = np.array((flows.src, flows.dst))[:, flows.backlogged >= BUSY]
         counts = np.bincount(ends.ravel())
         if counts.max() >= _STRAGGLING_PART * ends.shape[1]:
             self.avoided |= {divmod(int(counts.argmax()), self._ids.shape[1])}

@@ -65,7 +65,7 @@ class History:
     def add(self, counts: Counts) -> list[int]:
         """Takes in one window. Returns the numbers of the spans that end with it."""
         sums = np.array((counts.moved, counts.waited, counts.avoided), dtype=np.float64)
-        sums[:, : self._sums.shape[1]] += self._sums
+        sums += _widened(self._sums, sums)
         self._windows, self._seconds, self._sums = self._windows + 1, self._seconds + counts.seconds, sums
         ended = []
         for number, snapshots in enumerate(self._snapshots):
@@ -78,8 +78,13 @@ class History:
     def over(self, span: int) -> Rates:
         """Returns what each flow got in the latest span of this number."""
         (begin, before), (end, after) = self._snapshots[span][0], self._snapshots[span][-1]
-        sums = after.copy()
-        sums[:, : before.shape[1]] -= before
-        rows = np.flatnonzero(sums[1] + sums[2] > 1e-9)
-        moved, waited, avoided = sums[:, rows]
+        sums = after - _widened(before, after)
+        rows = (sums[1] + sums[2] > 1e-9).nonzero()[0]
+        sums = sums.take(rows, axis=1)
+        moved, waited, avoided = sums[0], sums[1], sums[2]
         return Rates(rows, moved / np.maximum(waited, 1e-9), np.minimum(1.0, waited / (end - begin)), avoided > 0)
+
+
+def _widened(old: Vector, new: Vector) -> Vector:
+    """Returns older sums with zeros for the flows that have been appended since."""
+    return old if old.shape == new.shape else np.concatenate((old, np.zeros((3, new.shape[1] - old.shape[1]))), axis=1)

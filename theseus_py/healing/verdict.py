@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from theseus_py.healing.blame import BUSY, Indices, Vector, bottleneck_load, totals
-from theseus_py.healing.history import Counts, History
+from theseus_py.healing.history import Counts, History, Rates
 
 NIC_COLUMNS = 4  # the NIC's id, and its blame.totals
 FLOW_COLUMNS = 6  # the fields of blame.Flows, with NIC ids
@@ -89,7 +89,8 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class _Span(NamedTuple):
     nics: bytes
-    flows: Vector  # all that were backlogged or avoided
+    rates: Rates
+    load: Vector  # the `bottleneck_load` of each of these flows
 
 
 class HostJudge:
@@ -103,7 +104,8 @@ class HostJudge:
         self._limits = limits or Limits()
         self._history = History([windows for windows, _ in self._limits.spans])
         self._guidance = Guidance()
-        self._ids = self._source = np.zeros(0, dtype=np.int64)
+        self._ids = self._source = self._dst = np.zeros(0, dtype=np.int64)
+        self._is_watched = np.zeros(0, dtype=np.bool_)  # the destination of each flow
         self._spans: list[_Span | None] = [None for _ in self._limits.spans]
         self._chosen = [b"" for _ in self._spans]
         self._links = b""
@@ -113,9 +115,10 @@ class HostJudge:
         self._follow(guidance)
         if len(counts.src) != len(self._source):
             self._ids, self._source = np.unique(counts.src, return_inverse=True)
+            self._dst, self._is_watched = counts.dst, np.isin(counts.dst, guidance.watched)
             self._links = _links(counts.src, counts.dst)
         for number in self._history.add(counts):
-            self._spans[number] = self._evaluate(number, counts)
+            self._spans[number] = self._evaluate(number)
             self._chosen[number] = self._choose(number)
         return self.answer(guidance)
 
@@ -136,38 +139,42 @@ class HostJudge:
             return
         if guidance.epoch != self._guidance.epoch:
             self.forget()
-        self._guidance = guidance
+        self._guidance, self._is_watched = guidance, np.isin(self._dst, guidance.watched)
         self._chosen = [self._choose(number) for number in range(len(self._spans))]
 
-    def _evaluate(self, number: int, counts: Counts) -> _Span | None:
-        rows, goodput, backlogged, avoided = self._history.over(number)
+    def _evaluate(self, number: int) -> _Span | None:
+        rows, goodput, backlogged, _ = rates = self._history.over(number)
         if not len(rows):
             return None
         source = self._source[rows]
-        nics = np.vstack((self._ids, totals(source, goodput, backlogged, len(self._ids))))
-        load = bottleneck_load(source, goodput, backlogged)
-        flows = np.array((counts.src[rows], counts.dst[rows], goodput, backlogged, avoided, load), dtype=np.float64)
-        return _Span(nics.T.tobytes(), flows)
+        nics = np.concatenate((self._ids[None], totals(source, goodput, backlogged, len(self._ids))))
+        return _Span(nics.T.tobytes(), rates, bottleneck_load(source, goodput, backlogged))
 
     def _choose(self, number: int) -> bytes:
         """Returns the flows of a span that the leader needs to know."""
         span = self._spans[number]
         if span is None:
             return b""
-        src, dst, goodput, backlogged, avoided, load = span.flows
+        rows, goodput, backlogged, avoided = span.rates
+        source = self._source[rows]
         # Without a known speed, no NIC counts as saturated, and the leader compares the NICs with each other.
         usual = self._guidance.usual or math.inf
-        capacity = np.array([self.rates.get(nic) or usual for nic in self._ids.tolist()])
-        ours = np.searchsorted(self._ids, src)
-        limit = self._limits.threshold(number, bool(self.rates)) * capacity[ours]
-        is_slow = (load < limit) & (backlogged >= BUSY * backlogged.max())
-        is_alone = len(src) == 1 and number >= FINE  # only the leader has a flow to compare it with
+        rates = [self.rates.get(nic) or usual for nic in self._ids.tolist()] if self.rates else ()
+        capacity = np.array(rates)[source] if rates else usual
+        is_slow = span.load < self._limits.threshold(number, bool(self.rates)) * capacity
+        if not (self._guidance.watched or np.count_nonzero(is_slow | avoided)):
+            return b""
+        is_slow &= backlogged >= BUSY * backlogged.max()
+        is_alone = len(rows) == 1 and number >= FINE  # only the leader has a flow to compare it with
         if not (self.rates or self._guidance.usual or is_alone):
             is_slow &= (backlogged >= BUSY) | (goodput < SLOWER * goodput.max())
-        chosen = (dst[:, None] == self._guidance.watched).any(axis=1)
-        for wanted in filter(np.count_nonzero, (is_slow, avoided > 0)):
-            chosen[_lowest(wanted & ~chosen, ours, goodput, _FLOWS_PER_NIC)] = True
-        return bytes(span.flows[:, chosen].T.tobytes())
+        chosen = self._is_watched[rows]
+        for wanted in filter(np.count_nonzero, (is_slow, avoided)):
+            chosen[_lowest(wanted & ~chosen, source, goodput, _FLOWS_PER_NIC)] = True
+        if not np.count_nonzero(chosen):
+            return b""
+        columns = self._ids[source], self._dst[rows], goodput, backlogged, avoided, span.load
+        return bytes(np.array(columns, dtype=np.float64).T[chosen].tobytes())
 
 
 def _links(src: Indices, dst: Indices) -> bytes:
