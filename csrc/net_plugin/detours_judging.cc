@@ -317,7 +317,8 @@ void Detours::judge_detour() {
     return;
   }
   episode.largest_message = std::max(episode.largest_message, largest_message_);
-  if (has_only_short_messages()) episode.bytes = episode.busy_ns = 0;
+  // The last windows of a burst have no new message.
+  if (largest_message_ > 0 && has_only_short_messages()) episode.bytes = episode.busy_ns = 0;
   if (episode.busy_ns < kSpanWindows * timing_.window_ns) return;
   episode.detour_rate = per_second(std::exchange(episode.bytes, 0), std::exchange(episode.busy_ns, 0));
   // The slow path may have become faster since it was alone. After a failure, only its present rate is known.

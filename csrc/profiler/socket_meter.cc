@@ -24,7 +24,7 @@ namespace {
 // A receiver may delay the acknowledgement of so many segments, which says nothing about the network.
 constexpr uint64_t kDelayedSegments = 2;
 constexpr uint64_t kPortionBytes = 16 << 10;
-constexpr uint64_t kDeadAfterNs = 1'500'000'000;  // a flow that is silent for so long needs no portion
+constexpr uint64_t kDeadAfterNs = 1'500'000'000;  // a flow that needs longer for a portion is passed on at once
 
 std::optional<SocketSample> sample_socket(int descriptor) {
   tcp_info info{};
@@ -79,8 +79,10 @@ uint64_t backlog_between(const SocketSample& before, const SocketSample& after) 
 void BacklogPortions::add(FlowCounters& flow, uint64_t now, uint64_t bytes, uint64_t backlog_ns) {
   bytes_ += bytes;
   backlog_ns_ += backlog_ns;
-  silent_ns_ = bytes > 0 ? 0 : silent_ns_ + backlog_ns;
-  if (bytes_ < kPortionBytes && silent_ns_ < kDeadAfterNs) return;
+  portion_bytes_ += bytes;
+  portion_ns_ += backlog_ns;
+  if (portion_bytes_ < kPortionBytes && portion_ns_ < kDeadAfterNs) return;
+  if (portion_bytes_ >= kPortionBytes) portion_bytes_ = portion_ns_ = 0;
   flow.backlogged_bytes += std::exchange(bytes_, 0);
   flow.add_backlog(now - std::exchange(backlog_ns_, 0), now);
 }

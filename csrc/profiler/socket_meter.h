@@ -36,7 +36,8 @@ class BacklogPortions {
  private:
   uint64_t bytes_ = 0;
   uint64_t backlog_ns_ = 0;
-  uint64_t silent_ns_ = 0;  // of backlog since the last acknowledgement
+  uint64_t portion_bytes_ = 0;  // like those two, with what has been passed on of an overdue portion
+  uint64_t portion_ns_ = 0;
 };
 
 class SocketMeter {

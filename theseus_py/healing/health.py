@@ -171,14 +171,19 @@ class Monitor:
         """Takes over what another monitor had `named`. All other inherited marks need a new proof."""
         self._causes.named = {nic: ways for nic, ways in named.items() if nic in self.marked}
 
-    def note_relieved(self, now: float, nics: Collection[Nic]) -> None:
+    def note_relieved(self, now: float, nics: Collection[Nic]) -> set[Nic]:
         """Takes in the NICs around which the net plugin has detours. Named ones keep their health, without probes.
 
         Such a NIC carries all that it can, so each probe delays the job, and the plugin notices its recovery first.
+        Returns the NICs that have got their load back.
         """
+        loaded = self._relieved_since.keys() - nics
+        for nic in loaded:
+            self._nics[nic].expect_recovery()
         self._relieved_since = {nic: self._relieved_since.get(nic, now) for nic in nics if nic in self.named}
         period = _SPARED_SECONDS + _UNSPARED_SECONDS
         self._spared = {nic for nic, since in self._relieved_since.items() if (now - since) % period < _SPARED_SECONDS}
+        return loaded
 
     def is_cabled(self, nic: Nic) -> bool:
         """Whether a NIC reaches only one other, because there is no switch."""

@@ -45,7 +45,7 @@ class NicState:
 
     health: float = 1.0
     changed_at: float = -math.inf
-    is_rising: bool = False  # whether the last change was a raise
+    is_rising: bool = False  # the last change was a raise, or one is expected
     samples: deque[tuple[float, float]] = field(default_factory=deque)  # (time, health) of windows with evidence
     evidence_at: float = -math.inf
     probe_again: float = 0.0  # the interval to the next probe of a direction that is known to be slow
@@ -70,6 +70,12 @@ class NicState:
     answer: float = 1.0  # what the NIC carried then
     healthy_at: float = -math.inf  # when a probe last reached full speed
     gauge: Gauge = field(default_factory=Gauge)
+
+    def expect_recovery(self) -> None:
+        """Makes probes of both directions due."""
+        self.is_rising = True
+        for way in self.probed:
+            way.clear()
 
     def set_health(self, now: float, health: float) -> bool:
         """Drops the evidence for the former health. Returns True, for callers that report a change."""

@@ -34,6 +34,7 @@ _WINDOWS, _SETBACK = 12, 3  # a score rises by one to the first in slow windows,
 _GROSS_WINDOWS, _GROSS_SLOWNESS, _GROSS_COST = 3, 0.4, 0.15  # which are noted before they are a fault
 _NOTABLE_COST = 0.1
 _SAME_RANK = 0.8  # of a communicator's blame
+_MANY = 0.25  # of all ranks
 _LONG_STAGE = 1.15
 _NEWEST = 0.25  # the weight of a window in a running mean
 _IDLE_WINDOWS, _UNTIMED_WINDOWS = 20, 60
@@ -60,6 +61,7 @@ class Analysis:
     def __init__(self) -> None:
         self.findings: list[Finding] = []
         self.late: list[Late] = []
+        self.has_slow_nic = False  # that the job still waits for; the caller sets it
         self._hosts: dict[str, int] = {}
         self._names: Mapping[str, str] = {}
         self._payloads: list[bytes] = []
@@ -224,6 +226,9 @@ class Analysis:
         noise = np.maximum(groups.noise[group], members.noise[at])
         is_slow = (slowness >= np.maximum(_LEAST_SLOWNESS, _ABOVE_NOISE * noise)) & (cost >= _LEAST_COST)
         blame = members.blamed[at] / span
+        # Ranks behind a slow NIC do more of their work during their long calls, so all their peers seem slow.
+        if self.has_slow_nic and self._processes(at[is_slow]) > _MANY * self._processes(at):
+            is_slow, blame = is_slow & members.is_named[at], blame * 0
         members.blame[at] += _NEWEST / 2 * (blame - members.blame[at])
         changes = np.minimum(abs(slowness - members.slowness[at]), _MOST_NOISE)
         members.slowness[at] = slowness
@@ -244,6 +249,9 @@ class Analysis:
         groups.idle += 1
         groups.longest.fill(0)
         members.begin_window()
+
+    def _processes(self, at: Array) -> int:
+        return len(np.unique(self._members.process[at]))
 
     def _follow(self, at: Array, is_slow: Array, cost: Array, busy: Array, usual: Array) -> None:
         """Updates the members that are slow, or have been."""

@@ -48,6 +48,9 @@ TEST(SocketBacklog, ShowsASlowFlowAtItsMeanSpeedAndADeadOneAtOnce) {
   pass(2000, 0);
   pass(20, 0);
   EXPECT_EQ(flow.backlogged_ns, 3020 * kMs);
+  pass(20, 1500);  // a packet gets through now and then
+  pass(20, 0);
+  EXPECT_EQ(flow.backlogged_ns, 3060 * kMs);
 }
 
 TEST(StepClock, CountsOverlappingStepsOnce) {

@@ -93,7 +93,8 @@ class Leader:
             for row in report.probes:
                 probes |= self._probe_result(host, row, monitor)
         self.is_idle = all(verdict.is_idle for verdict in verdicts.values())
-        monitor.note_relieved(now, [nic for nic in monitor.marked if monitor.ids[nic] in relieved])
+        for nic in monitor.note_relieved(now, [each for each in monitor.marked if monitor.ids[each] in relieved]):
+            self._budget.refund(now, nic)
         changed = monitor.hear(now, verdicts, probes) is not None
         # The plans in use may avoid paths of which a new monitor knows nothing.
         changed |= is_rebuilt and (bool(monitor.marked) or self._has_planned)
