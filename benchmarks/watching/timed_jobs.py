@@ -74,8 +74,9 @@ class Job:
 class Outcome:
     """What the analysis makes of a job. `told` has the findings of each round, with the steps until then."""
 
-    def __init__(self, job: Job, as_one_of: int = 0, *, knows_steps: bool = True) -> None:
+    def __init__(self, job: Job, as_one_of: int = 0, *, knows_steps: bool = True, has_slow_nic: bool = False) -> None:
         self.analysis, self.late = Analysis(), 0.0
+        self.analysis.has_slow_nic = has_slow_nic
         self.told: list[tuple[int, Finding]] = []
         self.waited_for: dict[int, float] = defaultdict(float)
         made = 0

@@ -323,7 +323,10 @@ void Detours::judge_detour() {
   episode.detour_rate = per_second(std::exchange(episode.bytes, 0), std::exchange(episode.busy_ns, 0));
   // The slow path may have become faster since it was alone. After a failure, only its present rate is known.
   double alone = direct_rate();
-  for_paths(slow_own() & ~troubled_, [&](size_t path) { alone = std::max(alone, paths_[path].judge.rate().least); });
+  for_paths(slow_own() & ~troubled_, [&](size_t path) {
+    const RateBounds rate = paths_[path].judge.rate();
+    alone = std::max(alone, direct_rate() > 0 ? rate.least : rate.most * std::popcount(own_));
+  });
   const bool is_comparable = alone > 0 || (troubled_ & own_) != 0;
   const bool is_faster = is_comparable && episode.detour_rate > kFasterDetour * alone;
   episode.faster_spans = is_faster ? std::min(episode.faster_spans + 1, kSlowerSpans) : 0;

@@ -362,7 +362,7 @@ class Evidence:
     def _note_suspects(self, number: int) -> None:
         """Records the suspects of a span, using the shorter spans' evidence on the same NICs."""
         last, bursts = self._looks[number], self._bursts[number]
-        if not (last.blamed or last.tied) or (bursts and not self._have_most_just_sent()):
+        if not last.pairs or (bursts and not self._have_most_just_sent()):
             return  # the span's bursts are over, and what a few NICs send now may be of another kind
         grade = bursts.grade if bursts else number
         for nic in last.blamed | last.tied:

@@ -2,7 +2,7 @@
 
 Plans need a health that is never too high and seldom changes, so it is rounded down and may stay a third below the
 truth. Single probes and windows err both ways, so the speed is the median of the last few. Recent probes go first,
-since a flow also waits for its receiver, whose requests cross the same slow NIC.
+since the flows of NCCL's sockets were measured at down to half of a slow NIC's speed.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ _READINGS = 15  # per direction
 _WINDOW_SECONDS = 0.5  # between two readings of flows, so that they span seconds and do not crowd out the probes
 _FAR = 2.0  # a health that differs by this factor shows that the NIC has changed since the readings
 _PROBES, _FEWEST_PROBES = 4, 2  # per direction, and in all
-_PROBE_SECONDS = 60.0  # for which a probe goes first
-_FAR_ABOVE_FLOWS = 3.5  # like _FAR, for probes and a health that flows have set
+_PROBE_SECONDS = 300.0  # for which a probe goes first; the budget may allow only one a minute
+_FAR_ABOVE_FLOWS = 3.0  # like _FAR, for probes and a health that flows have set
 
 
 class Gauge:

@@ -227,7 +227,7 @@ class Analysis:
         is_slow = (slowness >= np.maximum(_LEAST_SLOWNESS, _ABOVE_NOISE * noise)) & (cost >= _LEAST_COST)
         blame = members.blamed[at] / span
         # Ranks behind a slow NIC do more of their work during their long calls, so all their peers seem slow.
-        if self.has_slow_nic and self._processes(at[is_slow]) > _MANY * self._processes(at):
+        if self.has_slow_nic and self._are_many(at[is_slow], at):
             is_slow, blame = is_slow & members.is_named[at], blame * 0
         members.blame[at] += _NEWEST / 2 * (blame - members.blame[at])
         changes = np.minimum(abs(slowness - members.slowness[at]), _MOST_NOISE)
@@ -250,8 +250,10 @@ class Analysis:
         groups.longest.fill(0)
         members.begin_window()
 
-    def _processes(self, at: Array) -> int:
-        return len(np.unique(self._members.process[at]))
+    def _are_many(self, some: Array, of: Array) -> bool:
+        """Whether these members are many of all ranks, and on several hosts."""
+        ranks, hosts = self._members.process, self._members.host
+        return len(np.unique(hosts[some])) > 1 and len(np.unique(ranks[some])) > _MANY * len(np.unique(ranks[of]))
 
     def _follow(self, at: Array, is_slow: Array, cost: Array, busy: Array, usual: Array) -> None:
         """Updates the members that are slow, or have been."""

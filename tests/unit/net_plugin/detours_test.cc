@@ -346,6 +346,14 @@ TEST(Detours, OnlyAFasterOneCountsAsAGain) {
   }
 }
 
+TEST(Detours, AGainIsMeasuredAlthoughEachBurstIsPostedAtOnce) {
+  Host host({});
+  host.burst = 120;
+  host.run(5, kMessageBytes, host.burst);
+  host.health[1] = 0.25;
+  EXPECT_GT(host.run(40, kMessageBytes, host.burst).gains, 0);
+}
+
 // As where the NIC's PCIe link is what is slow.
 TEST(Detours, OneThatIsSlowerIsWithdrawn) {
   Host host({});

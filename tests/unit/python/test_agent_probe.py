@@ -207,6 +207,7 @@ def test_the_rate_skips_what_a_bucket_lets_through() -> None:
         ((0, 0.1), (10, 0), (0, 10)),
         ((4, 0), (0, 10), (4, None)),
         ((0, 0), (0, 10), None),
+        ((0, 9), (10, 0), None),
         ((0, 9), None, (0, None)),
     ],
 )

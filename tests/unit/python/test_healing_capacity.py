@@ -1,8 +1,9 @@
-"""What the monitor learns as the speed of a healthy NIC."""
+"""What the monitor learns as the speed of a healthy NIC, and of a slow one."""
 
 import numpy as np
 
 from theseus_py.healing.capacity import Capacity
+from theseus_py.healing.gauge import Gauge
 
 FAST, SLOW = 23e6, 2.3e6
 
@@ -20,3 +21,23 @@ def test_a_ring_that_is_slow_from_the_start_does_not_become_the_norm():
         for number in range(250):
             capacity.learn(window(FAST if number < 25 else 0.0, SLOW), is_usual=True)
     assert capacity.usual == FAST
+
+
+def test_bursts_that_only_a_stall_has_made_long_do_not_become_the_norm():
+    capacity = Capacity(4, 2, None)
+    for speed, usual in ((FAST / 2, 0), (FAST, FAST)):
+        for _ in range(100):
+            capacity.learn(window(speed, speed), is_usual=True, of_bursts=FAST)
+        assert capacity.usual == usual
+
+
+def test_probes_give_the_speed_of_a_slow_nic_until_they_are_outdated():
+    gauge = Gauge()
+    for second in range(320):
+        if second < 2:
+            gauge.take_probe(second, 0, 0.6)
+        gauge.take_window(second, 0, 0.3)
+        if second == 30:
+            assert gauge.speed([0], 0.25, 0) == 0.6
+            assert gauge.speed([0], 0.125, 20) == 0.3
+    assert gauge.speed([0], 0.25, 0) == 0.3

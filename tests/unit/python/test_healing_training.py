@@ -198,3 +198,13 @@ def test_flows_that_stand_still_are_probed_although_no_speed_was_learned() -> No
         seen = dict.fromkeys(flows, (12.5e6, 0.6)) if window < 50 else dict.fromkeys(flows[1::2], (0.0, 1.0))
         monitor.step(window * 0.02, seen)
     assert monitor.probes and not monitor.usual
+
+
+@pytest.mark.parametrize(("left", "suspects"), [(0.5, {(0, 1), (1, 1)}), (0.9, set())])
+def test_the_two_nics_that_send_in_a_pipeline_are_compared(left, suspects) -> None:
+    monitor, suspected = Monitor(2, 2, probing=True), set()
+    for window in range(500):
+        forward, backward = window % 20 < 2, 10 <= window % 20 < 10 + 2 / left
+        monitor.step(window * 0.02, {(0, 1, 0): (12.5e6, forward), (1, 0, 1): (12.5e6 * left, backward)})
+        suspected.update(monitor.suspected)
+    assert suspected == suspects

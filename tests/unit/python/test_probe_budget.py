@@ -75,6 +75,13 @@ def test_a_long_search_leaves_its_savings_to_the_next_fault():
     assert probe(budget, range(60, 63), [ONE], {})[ONE] == 3
 
 
+def test_a_search_that_has_named_its_nic_leaves_its_savings_to_the_next_fault_there():
+    budget, marked = ProbeBudget(), {(0, 0): 0.5}
+    probe(budget, range(0, 12, 2), [ONE], marked)
+    assert not budget.allow(16, [ONE], marked, LEAST, named=marked)
+    assert probe(budget, range(17, 22), [ONE], marked)[ONE] == 5
+
+
 def test_a_nic_that_seems_to_recover_again_and_again_buys_no_more_probes():
     budget, begun = ProbeBudget(), Counter()
     probe(budget, range(100), [ONE], {})

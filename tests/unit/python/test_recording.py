@@ -510,6 +510,22 @@ def test_a_shared_folder_gets_a_second_copy_only_when_the_first_ends(tmp_path, m
     assert not record.path.exists() or record.path.read_bytes() == b"header\none\ntwo\n"
 
 
+@pytest.mark.parametrize("chosen", ["other", "own", "none"])
+def test_a_copy_that_may_not_be_needed_is_not_begun(tmp_path, monkeypatch, chosen):
+    monkeypatch.setattr(files, "_CHOICE_SECONDS", 3600)
+    paths = {name: files.new_path(tmp_path, "job", name, EPOCH) for name in ("other", "own")}
+    record, other = files.RecordFile(paths["own"], may_defer=True), files.RecordFile(paths["other"])
+    for each in (record, other):
+        each.append(b"header")
+    other.close()
+    assert not record.path.exists()
+    if chosen in paths:
+        record.defer_to(paths[chosen].name)
+        eventually(lambda: record.in_use.exists(), "it follows the choice")
+    record.close()
+    assert record.path.exists() == (chosen != "other")
+
+
 def test_old_and_surplus_records_go_but_no_other_file(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "KEPT_FILES", 3)
 

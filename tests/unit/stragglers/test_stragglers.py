@@ -78,6 +78,22 @@ def test_a_slow_nic_makes_no_rank_late():
     assert not outcome.causes
 
 
+def test_work_that_is_hidden_in_the_calls_of_a_slow_nic_makes_no_rank_late():
+    job, pairs = Job(8), np.arange(8).reshape(4, 2)
+    for _ in range(30):
+        job.note(pairs[:, 1], 9, job.now[1::2], job.now[1::2] + 0.4)  # a transfer beside the computation
+        job.now += 1
+        job.meet(pairs, 0.01)
+        job.step_ends.append(job.now.max())
+    assert faults(Outcome(job)) and not Outcome(job, has_slow_nic=True).causes
+
+
+@pytest.mark.parametrize("ranks", [[1], [0, 1, 2]])
+def test_slow_gpus_of_one_host_are_named_beside_a_slow_nic(ranks):
+    outcome = Outcome(blocking(8, 20, lambda _: slowed(ranks, 1.3, 8)), has_slow_nic=True)
+    assert faults(outcome) == {(rank,) for rank in ranks}
+
+
 @pytest.mark.parametrize("every", [2, 10])
 def test_checkpoints_are_waited_for_but_no_fault(every):
     outcome = Outcome(three_d((1, 4, 1), 40, lambda step: slowed(0, 1 if step % every else 4, 4)))

@@ -31,6 +31,7 @@ _MOST_BURST_GAIN = 3.0  # a reference that is slower still has met a fault
 # An agent that is short of CPU time reads much of a probe at once, which then seems far faster than any flow has been.
 _IMPOSSIBLE_GAIN = 20.0
 _VERY_SLOW = 1e6  # bytes per second, below which the windows for an unknown speed are too short to learn it
+_FEWEST_REFERENCES = 3  # of which the median tells whether one is fast
 _SLOW_NICS_SHOWN = 64
 _SPEED_CHANGE = 0.02  # of a slow NIC's measured speed, for a new directive
 _REPORTS = msgspec.msgpack.Decoder(Report)
@@ -199,9 +200,10 @@ class Leader:
         requests = {}
         for flow in monitor.probes:
             source, destination = ends_of(flow)
-            # A result does not name the destination's NIC, so it must not be taken for that of the next probe.
+            # A result names neither the destination's NIC nor the reference, so it must not be taken for the next one.
             key = self.hosts[flow.src], self.hosts[flow.dst], flow.rail
-            if self._probing.get(key, flow) != flow and self._now - self._awaited.get(key, -math.inf) < RESULT_SECONDS:
+            may_differ = self._probing.get(key, flow) != flow or key in self._reference_of
+            if may_differ and self._now - self._awaited.get(key, -math.inf) < RESULT_SECONDS:
                 continue
             paths = [(source, destination)]
             if _needs_reference(monitor, source):
@@ -257,8 +259,8 @@ class Leader:
             return {}
         if not capacity:
             return {}
-        is_fast = reference and reference_alone >= PROBE_HEALTHY * capacity
-        cleared = {reference_flow: Probe(1.0)} if reference_flow and is_fast else {}
+        is_fast = len(self._references) >= _FEWEST_REFERENCES and reference_alone >= PROBE_HEALTHY * max(capacity, rate)
+        cleared = {reference_flow: Probe(1.0)} if reference_flow and reference and is_fast else {}
         return {flow: self._as_fractions(flow, (rate, *others), reference, capacity)} | cleared
 
     def _as_fractions(self, flow: AnyFlow, rates: Sequence[float], reference: float | None, capacity: float) -> Probe:

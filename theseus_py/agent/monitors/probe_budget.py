@@ -136,7 +136,7 @@ class ProbeBudget:
         self._search_began = max(self._search_began, now - SEARCH_SECONDS + RESULT_SECONDS)
 
     def _give_up(self, now: float, flow: AnyFlow) -> None:
-        """A probe with a reference has no result if both time out behind the job's packets, but has delayed the job."""
+        """A probe with a reference has no result if it times out behind the job's packets, but has delayed the job."""
         if self._running.pop(flow)[1] and not self._is_free(flow):
             self._charge(now, self._last_cost, 2 * self._current_cost)
 

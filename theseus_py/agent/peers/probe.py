@@ -64,6 +64,7 @@ _REQUEST = struct.Struct("<HH")
 _NO_REFERENCE = 0xFFFF
 _HEADERS = 1.06  # wire bytes per payload byte, including the reverse direction's acknowledgements
 _CROWDED = 0.25  # other traffic above this fraction of a probe's rate means contention
+_MUCH = 0.5  # other traffic, relative to the reference, above which contention explains a probe's timeout
 _FAILURES = (OSError, TimeoutError, asyncio.TimeoutError, EOFError)
 
 
@@ -183,12 +184,13 @@ class Measured(NamedTuple):
 
 
 def left_of(probe: Measured, reference: Measured | None) -> tuple[float, float | None] | None:
-    """Returns the bytes/s of the probe, and of the reference if that has arrived; None if neither has."""
+    """Returns the bytes/s of the probe, and of the reference if that has arrived; None if they tell nothing."""
     if reference is None:
         return probe.rate, None
     if reference.rate == 0:
         return (probe.rate, None) if probe.rate > 0 else None
-    return probe.rate, sum(reference) if reference.crowded else reference.rate
+    most = sum(reference) if reference.crowded else reference.rate
+    return None if probe.rate == 0 and probe.others > _MUCH * most else (probe.rate, most)
 
 
 class _Meter:
@@ -271,7 +273,7 @@ class Prober:
 
         There is one row for the latest probe of each outgoing flow in the last 5 s. A rate of 0 means that nothing
         arrived in half a second. The reference's rate is None if none was requested or none arrived. A probe has no row
-        if both it and its reference failed.
+        if its reference failed too, or if other traffic explains its failure.
         """
         oldest = time.monotonic_ns() - _KEPT_NS
         self._results = {flow: result for flow, result in self._results.items() if result[2] >= oldest}

@@ -143,6 +143,7 @@ class Meter:
         self._learn_at = 0.0
         self._rounds = 0
         self._nic_lists: list[list[NicInfo]] = []
+        self._slow: set[int] = set()  # as `gained` was last told
         self._nic_bytes: Counter[int] = Counter()
         self.processes: tuple[Process, ...] = ()
         self.spans = b""
@@ -274,7 +275,10 @@ class Meter:
 
     def gained(self, slow: Iterable[int]) -> tuple[int, ...]:
         """Returns those of the slow NICs around which the net plugin has lately measured a gain."""
-        return tuple(nic for nic in slow if any(nic in each.flows.gained for each in self._watched.values()))
+        before, self._slow = self._slow, set(slow)
+        for each in self._watched.values() if before and not self._slow else ():
+            each.flows.gained.clear()  # these must not count for the next fault
+        return tuple(nic for nic in self._slow if any(nic in each.flows.gained for each in self._watched.values()))
 
     def first_client(self) -> Client | None:
         """Returns the process with the lowest rank that can print news."""

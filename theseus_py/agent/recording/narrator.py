@@ -188,7 +188,7 @@ class Narrator:
         self._roster.epoch, time = time - now, float(math.floor(time))
         changes = self._roster.changes(now)
         seconds, self._sampled = (time - self._sampled if self._sampled else 1.0), time
-        self.sampler.stragglers.has_slow_nic = self.network.has_unhealed_nic
+        self.sampler.stragglers.has_slow_nic = self.network.has_unhealed_nic(pulses)
         sample = self.sampler.sample(time, seconds, pulses.values(), self.names) if seconds > 0 else None
         if sample is not None and sample.steps is not None and not self._has_steps:
             earlier = median(each.earlier_steps for each in pulses.values() if each.steps is not None)

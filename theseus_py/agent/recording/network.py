@@ -91,9 +91,8 @@ class NetworkEvents:
         """Whether it has yet to see the end of a fault."""
         return bool(self._told) or self._paths == "healed" or self._healing_since < math.inf
 
-    @property
-    def has_unhealed_nic(self) -> bool:
-        return not all(each.is_healed or each.is_avoided for each in self._told.values())
+    def has_unhealed_nic(self, hosts: Collection[str]) -> bool:
+        return any(host in hosts and not (its.is_healed or its.is_avoided) for (host, _), its in self._told.items())
 
     def is_slow(self, host: str, nic: str) -> bool:
         return (host, nic) in self._told

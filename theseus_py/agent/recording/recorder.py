@@ -215,7 +215,7 @@ class Recorder:
             if self._file is not None:
                 self._file.finish()
             path = new_path(self._folder, self._agent.job, self.name, time.time())
-            self._file = RecordFile(path, may_defer=all(each.rank > 0 for each in self._meter.processes))
+            self._file = RecordFile(path, may_defer=min((p.rank for p in self._meter.processes), default=0) > 0)
         self._is_open, self._read_by = True, 0.0
         self._save_path()
         for encoded in earlier or ():
