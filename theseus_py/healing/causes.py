@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from theseus_py.healing.blame import Indices, Nic
-from theseus_py.healing.paths import AGAIN_SECONDS, MARGIN, STARVED, End, Path, Paths, Reading, path_of
+from theseus_py.healing.paths import AGAIN_SECONDS, KEPT_SECONDS, MARGIN, STARVED, End, Path, Paths, Reading, path_of
 
 SURVEY_SECONDS = 6.0  # a question that is still open by then is reported as such, and probed less often
 # Suspects are listed only after this long if another NIC is named, or if they are no slower than on a busy machine.
@@ -70,6 +70,7 @@ class _Case:
     alike: set[Nic] = field(default_factory=set)  # if all are slow, they and the partners that may be at fault instead
     is_recovering: bool = False  # it was named, has been faster since, and has not stayed slow again
     is_doubtful: bool = False  # another NIC has been named meanwhile, whose fault disturbs the whole job
+    proven_at: float = math.inf  # when all first pointed to it
     turn_at: float = math.inf  # when its turn to be examined began
 
 
@@ -80,6 +81,7 @@ class Causes:
         self._ids, self._paths, self._shared = ids, paths, shared
         self._cases: dict[Nic, _Case] = {}  # in the order of their turns
         self.named: dict[Nic, tuple[int, ...]] = {}  # with the directions in which they are slow
+        self._marked_at: dict[Nic, float] = {}
         self.found: tuple[Cause, ...] = ()
         self.probes: set[Path] = set()
         self.witnesses: list[Nic] = []  # the NICs whose incoming flows could settle a case
@@ -131,6 +133,8 @@ class Causes:
             self.named.pop(nic, None)
             self._paths.forget(nic)
         self.probes, self.witnesses = set(), []
+        recent = {nic: at for nic, at in self._marked_at.items() if now - at < KEPT_SECONDS}
+        self._marked_at = recent | dict.fromkeys(marked, now)
         unnamed = set()
         for nic, health in sorted(marked.items()):
             if nic not in self._cases:
@@ -206,6 +210,8 @@ class Causes:
         panel = paths.panel(nic, marked)
         for way in range(2):
             if self._is_proven((nic, way), slow[way], panel, marked) and not self.is_whole_host(nic, health, marked):
+                if self._needs_repeat(now, (nic, way), firm[way]):
+                    continue
                 self.named[nic], case.proof, case.since = (way,), (way,), now
                 self.named[nic] = self._slow_ways(nic, health, marked)
                 return
@@ -213,6 +219,18 @@ class Causes:
         self._examine_host(nic, health, marked)
         way = max(range(2), key=lambda way: (len(firm[way]), -paths.exceeded_at((nic, way), health)))
         self._survey(now, (nic, way), slow[way], panel, marked)
+
+    def _needs_repeat(self, now: float, end: End, slow: Mapping[Nic, Reading]) -> bool:
+        """Asks for the measurements of a proof again, if other faults may have left some of them."""
+        case = self._cases[end[0]]
+        if len(self._marked_at) == 1 or self._paths.are_too_fast or all(each.is_dead for each in slow.values()):
+            return False
+        case.proven_at = min(case.proven_at, now)
+        old = [path_of(end, partner) for partner, each in slow.items() if each.measured_at <= case.proven_at]
+        if len(slow) - len(old) >= min(_WITNESSES, len(slow)):
+            return False
+        self.probes.add(min(old, key=self._paths.tried_at))
+        return True
 
     def _accusers(self, nic: Nic, health: float) -> list[tuple[Nic, bool]]:
         """Returns the partner on each path that this health would explain, and whether it is excused."""
@@ -357,6 +375,8 @@ class Causes:
                 kind, nics = "unsure", {nic, *(case.alike - self.named.keys())}
                 for others in (rivals, case.users - self.named.keys()):
                     nics |= others if len(others) <= _WITNESSES else others & marked.keys()
+                if not case.users:  # no flow tells which of the marks has led to this one
+                    nics |= marked.keys() - self.named.keys()
             done |= nics
             yield Cause(kind, tuple(sorted(nics)), health, is_open=now - case.since < SURVEY_SECONDS)
 

@@ -22,7 +22,6 @@ _SLOW = 0.7  # of the other NICs' speed
 _WORTH_A_QUESTION = 0.6  # all hosts are told of each, so the noise among thousands of NICs must raise none
 _ALIKE = 0.6  # two measurements of one fault reach this part of each other
 _LOADED = 0.8  # of a typical NIC's busy time; one with less may only have small messages
-_BUSIEST = 0.95  # of the longest busy time on a host
 _NEAR_HOSTS = 16  # on each side, which are likely to share a NIC's switch
 _LASTING_SECONDS = 0.9  # longer than a stall from packet loss
 _KEPT_SECONDS = 60.0
@@ -131,8 +130,9 @@ class Outlier:
         siblings = speeds[near // self._rails == host]
         if not len(siblings) or most > _SLOW * np.median(siblings):
             return 0.0  # its ranks may be slow
-        if named and span.sent[2, nic] < _BUSIEST * span.sent[2, near[near // self._rails == host]].max():
-            return 0.0  # a sibling with more load is faster once it has their common bottleneck to itself
+        own = near[near // self._rails == host]
+        if named and rest[0, nic] / rest[1, nic] > _SLOW * np.median(rest[0, own] / rest[1, own]):
+            return 0.0  # it may only have fewer flows, since plans leave out the named NIC
         is_alone = (speeds[rest[1, near] >= BUSY * self._busy] > (most + _SLOW) / 2).all()
         return float(least + most) / 2 if is_alone else 0.0
 

@@ -46,7 +46,7 @@ class SlowPaths:
         self.marked: dict[Path, _Mark] = {}
         self._tried: dict[Path, _Mark] = {}  # the marks that ended without a fast probe, with the time of that
         self.limits: dict[Nic, float] = {}  # the load that plans may put on the sources of marked paths
-        self._changed_at = -math.inf
+        self._changed_at = self._network_slow_at = -math.inf
         self.found: tuple[Cause, ...] = ()
         self.probes: set[Path] = set()
 
@@ -67,7 +67,10 @@ class SlowPaths:
         ]
         for *_, path in sorted(candidates)[: min(_FOLLOWED, _MOST_MARKED - len(self.marked))]:
             self._examine(now, path, self._paths.readings[path], nics)
-        self.found = (*self._network(avoidable), *self._ranks())
+        self._network_slow_at = now if self.marked or nics else self._network_slow_at
+        # Probes can seem fast on a congested trunk, and flows that a plan has moved can seem slow.
+        ranks = self._ranks(now) if now - self._network_slow_at >= SURVEY_SECONDS else ()
+        self.found = (*self._network(avoidable), *ranks)
         slowest_last = sorted(((self.marked[path].limit, path[0]) for path in avoidable), reverse=True)
         limits = {nic: limit for limit, nic in slowest_last if limit < 1}
         if limits == self.limits or now - self._changed_at < _DWELL_SECONDS:
@@ -98,7 +101,9 @@ class SlowPaths:
         paths = self._paths
         spare = 1 - max(reading.speeds) + reading.rate  # what the other traffic left to a probe
         is_probed = reading.probes > 1 + (reading.rate > STARVED * spare)  # a third, if it may be the agent
-        is_shown = is_probed or (paths.are_too_fast and reading.is_lasting and not reading.is_dead)
+        # Beside a marked NIC, a host's load is too uneven for flows to tell a path from a slow rank.
+        is_clear = all(host not in (path[0][0], path[1][0]) for host, _ in nics)
+        is_shown = is_probed or (paths.are_too_fast and is_clear and reading.is_lasting and not reading.is_dead)
         if (
             is_shown
             and all(reading.witnessed)
@@ -165,10 +170,14 @@ class SlowPaths:
         for path, speed in sorted(left.items()):
             yield Cause("path", path, speed, is_avoidable=path in avoidable)
 
-    def _ranks(self) -> Iterator[Cause]:
-        """Names the host that all paths have in common on which only the ranks are slow."""
-        pairs = [{path[0][0], path[1][0]} for path, (_, times) in self._paths.hindered.items() if times > 1]
-        if pairs and (hosts := set.intersection(*pairs)):
+    def _ranks(self, now: float) -> Iterator[Cause]:
+        """Names the host that all slow flows have in common, if only the ranks find their paths slow."""
+        paths = self._paths
+        if not any(times > 1 for _, times in paths.hindered.values()):
+            return
+        slow = {path: each for path, each in paths.readings.items() if each.used_at >= now - AGAIN_SECONDS}
+        hosts = set.intersection(*({path[0][0], path[1][0]} for path in (*paths.hindered, *slow)))
+        if hosts and not any(each.probes > 1 for each in slow.values()):
             yield Cause("rank", (), 1.0, sides=(tuple(sorted(hosts)),))
 
 
