@@ -6,6 +6,7 @@ import contextlib
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 
 from benchmarks.rigs import cuda_torch, real_nccl
@@ -21,6 +22,7 @@ from theseus_py.testbed.job import Job
 HOSTS = 2
 GPU_MEMORY = 16 << 30  # the programs of one job leave their communicators behind, at up to 1.2 GiB a program
 THESEUS_RUN = [*THESEUS, "run", "--"]
+_RECORD_SECONDS = 30.0  # from the end of a job to that of its record
 
 
 def lacking(verbs: bool = False) -> str | None:
@@ -140,6 +142,16 @@ class Training(Cluster):
             with contextlib.suppress(ValueError):
                 return Summary(read(newest_record(folder, "")))
         return None
+
+    def final_report(self, program: Program) -> Summary:
+        """Ends the job, and returns the report of its whole record. Raises AssertionError."""
+        self.stop(program)
+        self.finish()
+        deadline = time.monotonic() + _RECORD_SECONDS
+        while not ((report := self.report()) and report.record.ended):
+            assert time.monotonic() < deadline, "the job's record has no end"
+            time.sleep(0.5)
+        return report
 
 
 def references(*programs: Program, hosts: int = HOSTS, gpus: int = 2) -> dict[str, list[Step]]:

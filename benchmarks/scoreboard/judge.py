@@ -49,6 +49,7 @@ class Claims:
     waited_for: the rank that the others waited for most during the phase
     others: the kind of each further fault that began in the phase, and its NIC or its rank, such as "rank 2"
     suspects: the NICs of each slow path of the phase that the report has not explained
+    final_steps: those that the report has counted and the job has made, if it has ended after this phase
     """
 
     steps: int
@@ -58,6 +59,12 @@ class Claims:
     headline: str = ""
     others: list[tuple[str, str]] = field(default_factory=list)
     suspects: list[list[str]] = field(default_factory=list)
+    final_steps: tuple[int, int] = (0, 0)
+
+    def miscounts(self) -> list[str]:
+        """A running job's count may differ by the step within which the last sample has ended."""
+        counts = (self.steps, self.true_steps, 1), (*self.final_steps, 0)
+        return [f"counts {told or 'no'} steps of {made}" for told, made, most in counts if abs(told - made) > most]
 
 
 @dataclass(frozen=True)
@@ -184,9 +191,7 @@ def untruths(fault: Fault, ours: Phase, healed: bool | None) -> list[str]:
     """Returns where the report differs from what happened. `healed` is None where step times cannot tell."""
     if (claims := ours.claims) is None:
         return ["has no record to read"]
-    found = []
-    if abs(claims.steps - claims.true_steps) > 1:  # a sample may end within a step
-        found.append(f"counts {claims.steps or 'no'} steps of {claims.true_steps}")
+    found = claims.miscounts()
     rightly = [each for each in claims.blamed if fault.nic < 1 and each.nic == ours.nic]
     found += [f"blames the healthy {each.nic}" for each in claims.blamed if each not in rightly]
     place = ours.nic if fault.nic < 1 else f"rank {ours.rank}" if fault.gpu > 1 else None

@@ -174,6 +174,15 @@ class _Trial:
         later = self._job.steps(self._program)[len(phase.steps) :]
         return replace(phase, later=later, later_shares=shares, failure=failure and f"{failure} after the fault")
 
+    def ended(self, phase: Phase) -> Phase:
+        """Ends the job unless it has failed, and returns its last phase with the final count of steps."""
+        if phase.failure or phase.claims is None:
+            return phase
+        report = self._job.final_report(self._program)
+        return replace(
+            phase, claims=replace(phase.claims, final_steps=(report.steps, len(self._job.steps(self._program))))
+        )
+
     def _is_back(self, shares: Sequence[float]) -> bool:
         return steps_until_back(shares, self._healthy_share) is not None
 
@@ -260,6 +269,7 @@ def _phases(trial: _Trial, columns: Sequence[str], theseus: bool) -> Iterator[tu
         if goes_on:
             most = LONGEST_RECOVERY if COLUMNS[column].fault.nic < 1 else RECOVERY
             phase = trial.recovered(phase, *((RECOVERY, most) if theseus else (1, 1)))
-        yield column, phase
-        if phase.failure or (goes_on and trial.avoids_a_nic(phase)):
+        is_last = bool(phase.failure) or column == order[-1] or (goes_on and trial.avoids_a_nic(phase))
+        yield column, trial.ended(phase) if is_last else phase
+        if is_last:
             return

@@ -23,7 +23,6 @@ from theseus_py.testbed import TestbedError
 JOBS = list(itertools.product(("ddp", "fsdp"), ("theseus", "watch")))
 PHASES = list(itertools.product((False, True), repeat=2))
 MINUTES, QUICK_MINUTES = 30, 4
-_RECORD_SECONDS = 30.0  # from the end of a job to that of its record
 
 
 def _endure(job: Training, seconds: float, is_busy: bool, has_neighbour: bool) -> None:
@@ -49,13 +48,7 @@ def train(row: Row, stack: str, seconds: float) -> tuple[Summary, int]:
         job.until(lambda: job.steps(program), START_SECONDS)
         for phase in PHASES:
             _endure(job, seconds / len(PHASES), *phase)
-        job.stop(program)
-        job.finish()
-        deadline = time.monotonic() + _RECORD_SECONDS
-        while not ((report := job.report()) and report.record.ended):
-            assert time.monotonic() < deadline, "the job's record has no end"
-            time.sleep(0.5)
-        return report, len(job.steps(program))
+        return job.final_report(program), len(job.steps(program))
 
 
 def main() -> int:

@@ -118,6 +118,7 @@ def test_a_dead_nic():
         (Fault(gpu=2), [2], Claims(9, 9, waited_for=2, others=[("late", "rank 2")]), []),
         (Fault(), [1], Claims(9, 9, others=[("late", "rank 2")]), ["finds late at rank 2"]),
         (Fault(), [1], Claims(9, 9, suspects=[[NIC, "eth0 of a"]]), [f"suspects {NIC} or eth0 of a"]),
+        (Fault(), [1], Claims(9, 9, final_steps=(11, 10)), ["counts 11 steps of 10"]),
         (Fault(gpu=2), [2], Claims(9, 9, waited_for=0), ["does not name the slow rank"]),
     ],
 )
