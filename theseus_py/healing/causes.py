@@ -210,27 +210,33 @@ class Causes:
         panel = paths.panel(nic, marked)
         for way in range(2):
             if self._is_proven((nic, way), slow[way], panel, marked) and not self.is_whole_host(nic, health, marked):
-                if self._needs_repeat(now, (nic, way), firm[way]):
+                if self._needs_repeat(now, (nic, way), slow[way], panel):
                     continue
                 self.named[nic], case.proof, case.since = (way,), (way,), now
                 self.named[nic] = self._slow_ways(nic, health, marked)
                 return
         self._find_rivals(nic, health)
         self._examine_host(nic, health, marked)
+        case.is_host &= now - case.since >= _STALL_SECONDS  # its first probes may have met several other faults
         way = max(range(2), key=lambda way: (len(firm[way]), -paths.exceeded_at((nic, way), health)))
         self._survey(now, (nic, way), slow[way], panel, marked)
 
-    def _needs_repeat(self, now: float, end: End, slow: Mapping[Nic, Reading]) -> bool:
-        """Asks for the measurements of a proof again, if other faults may have left some of them."""
+    def _needs_repeat(self, now: float, end: End, slow: Mapping[Nic, Reading], panel: list[Nic]) -> bool:
+        """Asks for new probes with all hosts of a proof, if other faults may have caused some of its measurements."""
+        is_dead = all(each.is_dead and each.probes for each in slow.values())
+        if self._paths.are_too_fast or is_dead or (len(self._marked_at) == 1 and self._explains_all(now, end[0])):
+            return False
         case = self._cases[end[0]]
-        if len(self._marked_at) == 1 or self._paths.are_too_fast or all(each.is_dead for each in slow.values()):
-            return False
         case.proven_at = min(case.proven_at, now)
-        old = [path_of(end, partner) for partner, each in slow.items() if each.measured_at <= case.proven_at]
-        if len(slow) - len(old) >= min(_WITNESSES, len(slow)):
-            return False
-        self.probes.add(min(old, key=self._paths.tried_at))
-        return True
+        new = [partner for partner, each in slow.items() if each.probed_at > case.proven_at]
+        hosts = {host for host, _ in panel} - {host for host, _ in new}
+        old = [each for each in slow if each not in new and (each[0] in hosts or len(new) < _WITNESSES)]
+        self.probes.update(sorted((path_of(end, each) for each in old), key=self._paths.tried_at)[:1])
+        return bool(old)
+
+    def _explains_all(self, now: float, nic: Nic) -> bool:
+        others = (each for path, each in self._paths.readings.items() if nic not in path)
+        return not any(each.probes > 1 or each.used_at > now - _STALL_SECONDS for each in others)
 
     def _accusers(self, nic: Nic, health: float) -> list[tuple[Nic, bool]]:
         """Returns the partner on each path that this health would explain, and whether it is excused."""

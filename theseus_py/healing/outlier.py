@@ -126,6 +126,8 @@ class Outlier:
         hosts = np.unique((host + np.arange(-_NEAR_HOSTS, _NEAR_HOSTS + 1)) % self._hosts)
         near = (hosts[:, None] * self._rails + np.arange(self._rails)).ravel()
         near = near[(near != nic) & (rest[1, near] > 1e-3 * self._busy)]
+        if np.isin(flows.src[flows.avoided & ~np.isin(flows.dst, [nic, *named])], near).any():
+            return 0.0  # failover has moved load for another fault
         speeds = self._speeds(rest[:, near])
         siblings = speeds[near // self._rails == host]
         if not len(siblings) or most > _SLOW * np.median(siblings):

@@ -74,6 +74,7 @@ class Reading:
     is_firm: bool = False  # both NICs had room, so it was not contention
     measured_at: float = -math.inf  # the last firm measurement; that failover avoids a path is none
     used_at: float = -math.inf  # when the ranks last found it slow
+    probed_at: float = -math.inf  # when a probe last did, firm or not
     probes: int = 0  # the firm probes, which no rank can have slowed
     crowded: int = 0  # the probes that a busy NIC may have slowed
     best: float = 0.0  # the highest rate of all its probes
@@ -240,6 +241,7 @@ class Paths:
             reading.crowded += 1
         if probe.rate > 0:
             self._delivered[path] = now
+        reading.probed_at = now
         reading.best = max(probe.rate, reading.best) if probe.rate > 0 else 0.0
         # Where a probe cannot fill a NIC, the job's flows say more, unless a rank has stalled them. Their traffic may
         # be RDMA, which no probe sees.
