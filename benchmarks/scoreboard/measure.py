@@ -178,7 +178,10 @@ class _Trial:
         """Ends the job unless it has failed, and returns its last phase with the final count of steps."""
         if phase.failure or phase.claims is None:
             return phase
-        report = self._job.final_report(self._program)
+        try:
+            report = self._job.final_report(self._program)
+        except AssertionError:
+            return replace(phase, failure="fails at its end")
         return replace(
             phase, claims=replace(phase.claims, final_steps=(report.steps, len(self._job.steps(self._program))))
         )

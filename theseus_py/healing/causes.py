@@ -70,7 +70,8 @@ class _Case:
     alike: set[Nic] = field(default_factory=set)  # if all are slow, they and the partners that may be at fault instead
     is_recovering: bool = False  # it was named, has been faster since, and has not stayed slow again
     is_doubtful: bool = False  # another NIC has been named meanwhile, whose fault disturbs the whole job
-    proven_at: float = math.inf  # when all first pointed to it
+    # By direction: when all first pointed to it, and the partners with which probes have been slow since.
+    repeats: dict[int, tuple[float, set[Nic]]] = field(default_factory=dict)
     turn_at: float = math.inf  # when its turn to be examined began
 
 
@@ -208,10 +209,12 @@ class Causes:
         firm = [{partner: each for partner, each in its.items() if each.is_firm} for its in slow]
         case.is_recovering &= not any(each.is_lasting or each.probes for its in firm for each in its.values())
         panel = paths.panel(nic, marked)
+        case.repeats = {way: its for way, its in case.repeats.items() if paths.exceeded_at((nic, way), health) < its[0]}
         for way in range(2):
             if self._is_proven((nic, way), slow[way], panel, marked) and not self.is_whole_host(nic, health, marked):
                 if self._needs_repeat(now, (nic, way), slow[way], panel):
-                    continue
+                    self._find_rivals(nic, health)
+                    return
                 self.named[nic], case.proof, case.since = (way,), (way,), now
                 self.named[nic] = self._slow_ways(nic, health, marked)
                 return
@@ -224,19 +227,23 @@ class Causes:
     def _needs_repeat(self, now: float, end: End, slow: Mapping[Nic, Reading], panel: list[Nic]) -> bool:
         """Asks for new probes with all hosts of a proof, if other faults may have caused some of its measurements."""
         is_dead = all(each.is_dead and each.probes for each in slow.values())
-        if self._paths.are_too_fast or is_dead or (len(self._marked_at) == 1 and self._explains_all(now, end[0])):
+        if self._paths.are_too_fast or is_dead or self._is_only_fault(now, end[0], panel):
             return False
-        case = self._cases[end[0]]
-        case.proven_at = min(case.proven_at, now)
-        new = [partner for partner, each in slow.items() if each.probed_at > case.proven_at]
+        # It keeps its own results, since readings expire while probes wait for their budget.
+        since, new = self._cases[end[0]].repeats.setdefault(end[1], (now, set()))
+        new.update(partner for partner, each in slow.items() if each.probed_at > since)
         hosts = {host for host, _ in panel} - {host for host, _ in new}
         old = [each for each in slow if each not in new and (each[0] in hosts or len(new) < _WITNESSES)]
         self.probes.update(sorted((path_of(end, each) for each in old), key=self._paths.tried_at)[:1])
         return bool(old)
 
-    def _explains_all(self, now: float, nic: Nic) -> bool:
-        others = (each for path, each in self._paths.readings.items() if nic not in path)
-        return not any(each.probes > 1 or each.used_at > now - _STALL_SECONDS for each in others)
+    def _is_only_fault(self, now: float, nic: Nic, panel: list[Nic]) -> bool:
+        """Whether the hosts of a NIC and its panel have no other recent mark or slow path."""
+        others = {other for host, _ in (nic, *panel) for other in self._nics_of(host)} - {nic}
+        readings = (each for other in others for way in range(2) for each in self._paths.of((other, way)).items())
+        return others.isdisjoint(self._marked_at) and not any(
+            partner != nic and (each.probes > 1 or each.used_at > now - _STALL_SECONDS) for partner, each in readings
+        )
 
     def _accusers(self, nic: Nic, health: float) -> list[tuple[Nic, bool]]:
         """Returns the partner on each path that this health would explain, and whether it is excused."""
@@ -381,9 +388,9 @@ class Causes:
                 kind, nics = "unsure", {nic, *(case.alike - self.named.keys())}
                 for others in (rivals, case.users - self.named.keys()):
                     nics |= others if len(others) <= _WITNESSES else others & marked.keys()
-                if not case.users:  # no flow tells which of the marks has led to this one
-                    nics |= marked.keys() - self.named.keys()
             done |= nics
+            if kind == "unsure" and not case.users:  # no flow tells which of the marks nearby has led to this one
+                nics |= {each for each in self._paths.candidates(nic, self.named) if each in marked}
             yield Cause(kind, tuple(sorted(nics)), health, is_open=now - case.since < SURVEY_SECONDS)
 
 

@@ -196,9 +196,8 @@ class Evidence:
         nics = fast_senders(sent, self._limits.spans[0][0], self.capacity)
         if len(nics) and upper_quartile(sent[0, nics] / sent[2, nics]) < SLOWER * self.capacity.usual:
             nics = nics[:0]  # most are slow, so none explains all
-        if len(self._marked.keys() - named) > 1:
-            nics = nics[:0]  # plans around several suspects load the NICs unevenly
-        found = self.outlier.take(at, self._shortest, nics, [host * rails + rail for host, rail in named])
+        marks = ([host * rails + rail for host, rail in each] for each in (named, self._marked.keys() - named))
+        found = self.outlier.take(at, self._shortest, nics, *marks)
         if self.outlier.questions:
             self._guide(self._marked, self.guidance.epoch)
         return found

@@ -225,7 +225,7 @@ class Monitor:
                 state.changed_at = now  # the real time is unknown, so all backoffs restart
         seen = self._seen
         seen.add(now, verdicts, self.marked, self._causes.witnesses, self._slow_paths.marked)
-        window, self._outliers = seen.steady, seen.find_outlier(at, self.named)
+        window, self._outliers = seen.steady, self._find_outliers(at)
         for flow, part in (probes or {}).items():
             self._take_probe(now, flow, part if isinstance(part, Probe) else Probe(part))
         if self._clock.is_stopped and seen.is_idle:
@@ -252,6 +252,11 @@ class Monitor:
         seen.forget(self.marked)
         self._suspicions.clear()  # the marked NIC may explain them
         return HealthChange(at, tuple(map(tuple, self.health.tolist())), changed)
+
+    def _find_outliers(self, at: float) -> dict[Nic, float]:
+        """A host's other NICs are no reference if the network slows them too."""
+        found = self._seen.find_outlier(at, self.named)
+        return {nic: left for nic, left in found.items() if not self._slow_paths.ends_beside(nic)}
 
     def _awaits_traffic(self) -> bool:
         """Whether the job pauses, and probes can find out nothing meanwhile."""

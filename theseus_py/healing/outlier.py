@@ -22,6 +22,7 @@ _SLOW = 0.7  # of the other NICs' speed
 _WORTH_A_QUESTION = 0.6  # all hosts are told of each, so the noise among thousands of NICs must raise none
 _ALIKE = 0.6  # two measurements of one fault reach this part of each other
 _LOADED = 0.8  # of a typical NIC's busy time; one with less may only have small messages
+_TOO_FAST_TO_AVOID = 0.4  # twice the speed below which failover avoids a path
 _NEAR_HOSTS = 16  # on each side, which are likely to share a NIC's switch
 _LASTING_SECONDS = 0.9  # longer than a stall from packet loss
 _KEPT_SECONDS = 60.0
@@ -65,7 +66,9 @@ class Outlier:
         self._busy = 0.0  # a typical NIC's
         self.questions: list[Nic] = []  # the NICs whose incoming flows it needs
 
-    def take(self, at: float, span: Span, references: Indices, named: Sequence[int]) -> dict[Nic, float]:
+    def take(
+        self, at: float, span: Span, references: Indices, named: Sequence[int], unnamed: Sequence[int]
+    ) -> dict[Nic, float]:
         """Compares the NICs with the `references`, if there are any. Returns the speed of a proven outlier."""
         sent, votes = span.sent, self._votes
         if votes and (votes.nic in named or self._speeds(sent[:, [votes.nic]]) >= _SLOW):
@@ -78,7 +81,9 @@ class Outlier:
         slow = np.flatnonzero((speeds > 0) & (speeds < _SLOW) & (sent[2] >= _LOADED * self._busy))
         candidates = [nic for nic in slow[np.argsort(speeds[slow])].tolist() if nic not in named][:_CANDIDATES]
         self.questions = [divmod(nic, self._rails) for nic in candidates if speeds[nic] < _WORTH_A_QUESTION]
-        watched = sorted(nic for nic in candidates if span.whole[nic])
+        watched = sorted(
+            nic for nic in candidates if span.whole[nic] and not self._is_among_suspects(nic, span, unnamed)
+        )
         for nic in watched:
             if self._has_two_slow_partners(nic, span, named) and (speed := self._lone_speed(nic, span, named)):
                 return self._vote(at, span.window, nic, speed)
@@ -97,6 +102,13 @@ class Outlier:
         """The counters do not tell whether a NIC's flows ran together or in turn, so it must be slow either way."""
         speeds: Vector = (sums[0] / np.maximum(sums[1:], 1e-12) / self._typical).max(axis=0)
         return speeds
+
+    def _is_among_suspects(self, nic: int, span: Span, unnamed: Sequence[int]) -> bool:
+        """Plans around several marks load the NICs of their hosts, and of these hosts' partners, unevenly."""
+        flows = span.flows
+        partners = np.concatenate(([nic], flows.src[flows.dst == nic], flows.dst[flows.src == nic]))
+        hosts = {each // self._rails for each in unnamed if each != nic}
+        return len(unnamed) > 1 and not hosts.isdisjoint((partners // self._rails).tolist())
 
     def _has_two_slow_partners(self, nic: int, span: Span, named: Sequence[int]) -> bool:
         """With only one, as in a pair or at the leaf of a tree, that partner or the path may be slow."""
@@ -123,11 +135,11 @@ class Outlier:
             return 0.0
         if (flows.goodput[flows.dst == nic] > most / _ALIKE * self._typical[1]).any():
             return 0.0  # one flow alone is faster, so the other partners are slow
+        if most > _TOO_FAST_TO_AVOID and (flows.avoided & (flows.dst == nic) & ~np.isin(flows.src, named)).any():
+            return 0.0  # that path has another fault
         hosts = np.unique((host + np.arange(-_NEAR_HOSTS, _NEAR_HOSTS + 1)) % self._hosts)
         near = (hosts[:, None] * self._rails + np.arange(self._rails)).ravel()
         near = near[(near != nic) & (rest[1, near] > 1e-3 * self._busy)]
-        if np.isin(flows.src[flows.avoided & ~np.isin(flows.dst, [nic, *named])], near).any():
-            return 0.0  # failover has moved load for another fault
         speeds = self._speeds(rest[:, near])
         siblings = speeds[near // self._rails == host]
         if not len(siblings) or most > _SLOW * np.median(siblings):

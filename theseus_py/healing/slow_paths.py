@@ -46,7 +46,8 @@ class SlowPaths:
         self.marked: dict[Path, _Mark] = {}
         self._tried: dict[Path, _Mark] = {}  # the marks that ended without a fast probe, with the time of that
         self.limits: dict[Nic, float] = {}  # the load that plans may put on the sources of marked paths
-        self._changed_at = self._network_slow_at = -math.inf
+        self._changed_at = -math.inf
+        self._marked_at: dict[int, float] = {}  # by host: when it last had a marked NIC or path
         self.found: tuple[Cause, ...] = ()
         self.probes: set[Path] = set()
 
@@ -67,16 +68,19 @@ class SlowPaths:
         ]
         for *_, path in sorted(candidates)[: min(_FOLLOWED, _MOST_MARKED - len(self.marked))]:
             self._examine(now, path, self._paths.readings[path], nics)
-        self._network_slow_at = now if self.marked or nics else self._network_slow_at
-        # Probes can seem fast on a congested trunk, and flows that a plan has moved can seem slow.
-        ranks = self._ranks(now) if now - self._network_slow_at >= SURVEY_SECONDS else ()
-        self.found = (*self._network(avoidable), *ranks)
+        for host, _ in (*nics, *(end for path in self.marked for end in path)):
+            self._marked_at[host] = now
+        self.found = (*self._network(avoidable), *self._ranks(now))
         slowest_last = sorted(((self.marked[path].limit, path[0]) for path in avoidable), reverse=True)
         limits = {nic: limit for limit, nic in slowest_last if limit < 1}
         if limits == self.limits or now - self._changed_at < _DWELL_SECONDS:
             return False
         self.limits, self._changed_at = limits, now
         return True
+
+    def ends_beside(self, nic: Nic) -> bool:
+        """Whether a marked path ends at another NIC of the same host."""
+        return any(end[0] == nic[0] and end != nic for path in self.marked for end in path)
 
     def _review(self, now: float, path: Path, mark: _Mark, nics: Collection[Nic]) -> None:
         paths = self._paths
@@ -171,11 +175,16 @@ class SlowPaths:
             yield Cause("path", path, speed, is_avoidable=path in avoidable)
 
     def _ranks(self, now: float) -> Iterator[Cause]:
-        """Names the host that all slow flows have in common, if only the ranks find their paths slow."""
+        """Names the host that all slow flows nearby have in common, if only the ranks find their paths slow."""
         paths = self._paths
         if not any(times > 1 for _, times in paths.hindered.values()):
             return
-        slow = {path: each for path, each in paths.readings.items() if each.used_at >= now - AGAIN_SECONDS}
+        near = {host for path in paths.hindered for end in path for host, _ in (end, *paths.panel(end, ()))}
+        # Probes can seem fast on a congested trunk, and flows that a plan has moved can seem slow.
+        if any(now - self._marked_at.get(host, -math.inf) < SURVEY_SECONDS for host in near):
+            return
+        recent = ((path, each) for path, each in paths.readings.items() if each.used_at >= now - AGAIN_SECONDS)
+        slow = {path: each for path, each in recent if path[0][0] in near}
         hosts = set.intersection(*({path[0][0], path[1][0]} for path in (*paths.hindered, *slow)))
         if hosts and not any(each.probes > 1 for each in slow.values()):
             yield Cause("rank", (), 1.0, sides=(tuple(sorted(hosts)),))

@@ -23,7 +23,7 @@ ONCE_FAILED = (
     *(37, 63, 306, 397, 1065, 1079, 1139, 2016, 2028, 2034, 2091, 2125, 5033, 5147, 5260, 5557, 5689, 5773),
     *(7027, 8004, 8014, 8022, 9076, 9127, 9263, 9289, 9310, 31017, 31029, 31173, 31257, 40020, 41001, 41116),
     *(50058, 50119, 50409, 50570, 50641, 50767, 50787, 50875, 51062, 51171, 51193, 51571, 51639, 51647, 51841, 51852),
-    *(52054, 52173, 52609),
+    *(52054, 52173, 52609, 53857, 53963),
 )
 RATES = (5e6, 25e6, 125e6, 3e9, 50e9)  # bytes per second: 40 Mbit/s to 400 Gbit/s
 
@@ -127,6 +127,19 @@ def test_blame_is_right_and_is_undone(seed: int) -> None:
 @pytest.mark.slow
 def test_seeds_that_once_failed(seed: int) -> None:
     simulate(seed, changes_leader=seed % 3 == 0)
+
+
+@pytest.mark.parametrize("rate", [25e6, 50e9])
+@pytest.mark.parametrize(
+    "first", [Fault("nic", (2, 0), 0.0), Fault("path", ((3, 0), (4, 0)), 0.0)], ids=["nic", "path"]
+)
+def test_a_second_slow_nic_is_named_beside_a_lasting_fault(rate: float, first: Fault) -> None:
+    job = Job(Shape(6, 3, True, False, False, True, direct=False), rate, rdma=rate > AGENT_RATE)
+    warm_up(job)
+    job.set_faults([first])
+    job.run(15.0)
+    job.set_faults([first, Fault("nic", (0, 1), 0.3)])
+    assert job.run(15.0, lambda: (0, 1) in job.named), job.story("the slow NIC is not named")
 
 
 @pytest.mark.parametrize("hosts", [2, 3])

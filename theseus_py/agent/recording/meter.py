@@ -276,8 +276,9 @@ class Meter:
     def gained(self, slow: Iterable[int]) -> tuple[int, ...]:
         """Returns those of the slow NICs around which the net plugin has lately measured a gain."""
         before, self._slow = self._slow, set(slow)
-        for each in self._watched.values() if before and not self._slow else ():
-            each.flows.gained.clear()  # these must not count for the next fault
+        for each in self._watched.values() if before - self._slow else ():
+            # Those of a fault that is over must not count for the next.
+            each.flows.gained = {nic: at for nic, at in each.flows.gained.items() if nic in self._slow}
         return tuple(nic for nic in self._slow if any(nic in each.flows.gained for each in self._watched.values()))
 
     def first_client(self) -> Client | None:
