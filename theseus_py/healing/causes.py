@@ -231,7 +231,11 @@ class Causes:
             return False
         # It keeps its own results, since readings expire while probes wait for their budget.
         since, new = self._cases[end[0]].repeats.setdefault(end[1], (now, set()))
-        new.update(partner for partner, each in slow.items() if each.probed_at > since)
+        new.update(
+            partner
+            for partner, each in slow.items()
+            if each.probed_at > since and self._count_witnesses(end[1], [each])
+        )
         hosts = {host for host, _ in panel} - {host for host, _ in new}
         old = [each for each in slow if each not in new and (each[0] in hosts or len(new) < _WITNESSES)]
         self.probes.update(sorted((path_of(end, each) for each in old), key=self._paths.tried_at)[:1])
@@ -278,7 +282,8 @@ class Causes:
         ]
         panel = self._paths.panel(nic, self.named)
         is_surveyed = self._paths.is_complete(panel) and all(host in its for its in hosts for host, _ in panel)
-        case.is_host = is_surveyed and not doubted and self._is_probed_with(panel, own, health / _ALIKE)
+        is_alone = all(other in self.named for host, _ in panel for other in self._nics_of(host) if other in marked)
+        case.is_host = is_alone and is_surveyed and not doubted and self._is_probed_with(panel, own, health / _ALIKE)
         case.alike = {*own, *(other for its in doubted for host in its for other in self._nics_of(host))}
 
     def _is_probed_with(self, panel: list[Nic], own: list[Nic], health: float) -> bool:

@@ -107,7 +107,8 @@ class SlowPaths:
         is_probed = reading.probes > 1 + (reading.rate > STARVED * spare)  # a third, if it may be the agent
         # Beside a marked NIC, a host's load is too uneven for flows to tell a path from a slow rank.
         is_clear = all(host not in (path[0][0], path[1][0]) for host, _ in nics)
-        is_shown = is_probed or (paths.are_too_fast and is_clear and reading.is_lasting and not reading.is_dead)
+        needs_flows = paths.are_too_fast and not reading.is_dead
+        is_shown = is_clear and (is_probed or reading.is_lasting) if needs_flows else is_probed
         if (
             is_shown
             and all(reading.witnessed)
