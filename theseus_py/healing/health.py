@@ -240,7 +240,7 @@ class Monitor:
         if changed:
             self.marked = {nic: state.health for nic, state in self._nics.items() if state.health < 1}
         # A plan may take all load off a NIC before the next vote, so other evidence that it is still slow will do.
-        lowered = {nic for nic in changed if not self._nics[nic].is_rising}
+        lowered = {nic for nic in changed if not (self._nics[nic].is_rising or self._slow_paths.ends_beside(nic))}
         self._causes.update(now, self.marked, self._outliers.keys() | (lowered & seen.outlier.leading(at)))
         is_rerouted = self._probing and self._slow_paths.update(now, self.marked)
         was_even, self._is_even = self._is_even, self._probing and seen.even_since <= now and not self.named

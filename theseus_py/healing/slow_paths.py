@@ -185,7 +185,7 @@ class SlowPaths:
         if any(now - self._marked_at.get(host, -math.inf) < SURVEY_SECONDS for host in near):
             return
         recent = ((path, each) for path, each in paths.readings.items() if each.used_at >= now - AGAIN_SECONDS)
-        slow = {path: each for path, each in recent if path[0][0] in near}
+        slow = {path: each for path, each in recent if path[0][0] in near or path[1][0] in near}
         hosts = set.intersection(*({path[0][0], path[1][0]} for path in (*paths.hindered, *slow)))
         if hosts and not any(each.probes > 1 for each in slow.values()):
             yield Cause("rank", (), 1.0, sides=(tuple(sorted(hosts)),))
