@@ -137,6 +137,7 @@ def test_wrong_values_after_a_jobs_only_fault_count():
         phase=lambda *_: SLOW,
         recovered=lambda made, *_: replace(made, later=[Step(len(made.steps) + 1, 2.0, 0.5)]),
         avoids_a_nic=lambda _: False,
+        ended=lambda made: made,
     )
     wrong = {column: bool(cell(made).wrong_values) for column, made in _phases(trial, ["tenth"], theseus=True)}
     assert wrong == {"healthy": False, "tenth": True}
