@@ -480,7 +480,7 @@ class Monitor:
             return True
         seen = self._seen
         is_accused = nic in self._suspicions or nic in seen.avoided or nic in seen.steady.tied
-        is_accused |= self._slow_partners(nic) > 1
+        is_accused = is_accused or self._slow_partners(nic) > 1
         return is_accused and (not self._paths.of((nic, way)) or bool(self._paths.against((nic, way))))
 
     def _wanted_probes(self, now: float, window: Window, backlog: float) -> set[Path]:
