@@ -34,9 +34,11 @@ void PathMeter::measure(uint64_t now, const PathSample& sample, uint64_t min_win
   if (!continuous) moved_at_ns_ += span - kMaxMeasurementGapNs;
   if (backlogged_ && continuous) {
     window_ns_ += span - stalled;
-    window_bytes_ += moved;
     // A standstill counts only once it has ended. Else it would lower the rate by which its own length is judged.
     unmoved_ns_ += span - stalled;
+    // A slow path acknowledges one segment in several windows, and would seem fast in the last of them.
+    const bool spans_windows = rate_ == 0 && unmoved_ns_ > window_ns_;
+    window_bytes_ += spans_windows ? moved * window_ns_ / unmoved_ns_ : moved;
     if (moved > 0) steady_ns_ += std::exchange(unmoved_ns_, 0);
     steady_bytes_ += moved;
   }

@@ -42,6 +42,20 @@ TEST(PathMeter, ComparesWithTheBestOther) {
   }
 }
 
+// A window is as long as four segments take on the best path, so one that holds a segment shows a quarter.
+TEST(PathMeter, SpreadsARareSegmentOverTheWindowsThatItTook) {
+  constexpr uint64_t kSegment = 64 << 10;
+  JudgedPath path;
+  for (uint64_t millisecond = 1; millisecond <= 1000; ++millisecond) {
+    const uint64_t acknowledged = millisecond / 50 * kSegment;
+    path.measure(millisecond * kMillisecond, {acknowledged, acknowledged, 1 << 20, 0, true});
+    const double speed = path.compare(200 * kSegment);
+    if (millisecond > 100) {
+      ASSERT_LE(speed, 0.1) << millisecond;
+    }
+  }
+}
+
 // Such a path waits for its sender.
 TEST(PathMeter, APathThatHoldsNextToNothingIsGoodAtAnyRate) {
   for (const double best : {25e6, 50e9}) {
