@@ -313,8 +313,10 @@ class Causes:
             return False
         if not self._paths.is_complete(panel) and not all(each.is_dead for each in firm):
             return False
-        # An agent that cannot fill a NIC is often the bottleneck of a single probe.
-        if sum(each.probes > 0 for each in firm) > self._paths.are_too_fast:
+        # A probe that is much slower than the flows has met another fault. An agent that cannot fill a NIC is often
+        # the bottleneck of a single probe.
+        least = max(each.speeds[end[1]] for each in firm) - MARGIN
+        if sum(each.probes > 0 and each.speeds[end[1]] >= least for each in firm) > self._paths.are_too_fast:
             return True
         # Only flows can measure such a NIC, and only the host's other NICs can show that its ranks are fast.
         return self._paths.are_too_fast and self._has_fast_ranks(nic[0], marked) and witnessed > 1

@@ -405,8 +405,7 @@ class Monitor:
             state.avoided_since, state.avoided_at = min(state.avoided_since, now), now
         elif state.avoided_since < math.inf and now - state.avoided_at > _AVOIDED_GAP_SECONDS:
             state.avoided_since = math.inf
-            for way in state.probed:
-                way.clear()
+            state.forget_probes()
 
     def _shown_by_probes(self, now: float, nic: Nic, state: NicState) -> float | None:
         """Returns the probe result of a NIC that failover avoids, if it is very low and contention does not

@@ -74,6 +74,9 @@ class NicState:
     def expect_recovery(self) -> None:
         """Makes probes of both directions due."""
         self.is_rising = True
+        self.forget_probes()
+
+    def forget_probes(self) -> None:
         for way in self.probed:
             way.clear()
 
@@ -82,8 +85,7 @@ class NicState:
         self.is_rising = health > self.health
         self.health, self.changed_at = health, now
         self.samples.clear()
-        for way in self.probed:
-            way.clear()
+        self.forget_probes()
         self.probe_again = 0.0
         self.underloads.clear()
         return True
