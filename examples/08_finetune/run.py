@@ -24,6 +24,7 @@ THESEUS = [sys.executable, "-c", "from theseus_py.cli import main; main()"]
 SLOW_HOST, SLOW_NIC, FRACTION = 1, 2, 0.1
 WARM_UP = 2  # steps that are not timed: connections are made, and DDP rebuilds its buckets
 SLOWDOWN_TARGET = 1.5
+MOST_SHARE = 0.125  # of its host's bytes for the capped NIC, which is half of an equal share
 LOSS_TOLERANCE = 1e-4  # relative: float32 sums in another order, carried through the steps
 
 
@@ -34,6 +35,7 @@ class Run:
     step_ends: list[float] = field(default_factory=list)
     losses: list[float] = field(default_factory=list)
     plans: set[tuple[str, str]] = field(default_factory=set)  # healing_plans() near the end
+    share: float = 0.0  # of its host's bytes that the NIC has sent since its cap
 
     def seconds(self, first: int, last: int) -> list[float]:
         """How long steps `first` to `last` took, counted from 1."""
@@ -57,6 +59,7 @@ def healing_plans(bed: Testbed, user: str | None) -> set[tuple[str, str]]:
 def train(bed: Testbed, name: str, prefix: list[str], options: argparse.Namespace, cap_after: int | None) -> Run:
     """Run the script on every host. With `cap_after`, one NIC gets slow after that step."""
     run, output = Run(), options.output / name
+    sent_at_cap: list[int] = []
 
     def on_line(rank: int, line: str) -> None:
         if line.startswith("theseus:"):
@@ -69,6 +72,7 @@ def train(bed: Testbed, name: str, prefix: list[str], options: argparse.Namespac
         print(f"  step {step:3}  loss {loss[1]:7}{took}", flush=True)
         if step == cap_after:
             bed.cap(SLOW_HOST, SLOW_NIC, FRACTION)
+            sent_at_cap.extend(nic.sent for nic in bed.bytes()[SLOW_HOST])
             print(f"  NIC {SLOW_NIC} of host {SLOW_HOST} now runs at {FRACTION:.0%} of its speed")
         # After a change of the NIC's health, the judge has no plan until the next call.
         if cap_after is not None and step >= options.steps - 2 and not run.plans:
@@ -82,13 +86,16 @@ def train(bed: Testbed, name: str, prefix: list[str], options: argparse.Namespac
     arguments = ["--model", options.model, "--steps", str(options.steps), "--output", str(output)]
     arguments += ["--text", str(options.text.resolve())] if options.text else []
     bed.launch([*prefix, sys.executable, str(SCRIPT), *arguments], on_line=on_line, user=options.user).wait()
+    if sent_at_cap:
+        sent = [nic.sent - before for nic, before in zip(bed.bytes()[SLOW_HOST], sent_at_cap, strict=True)]
+        run.share = sent[SLOW_NIC] / sum(sent)
     history = json.loads((output / "trainer_state.json").read_text())["log_history"]
     run.losses = [entry["loss"] for entry in history if "loss" in entry]
     return run
 
 
 def report(control: Run, ours: Run, cap_after: int, check_time: bool) -> bool:
-    """Print the figures; return whether a healing plan runs, with gloo's losses and (`check_time`) fast enough."""
+    """Print the figures; return whether the job avoids the NIC, with gloo's losses and (`check_time`) fast enough."""
     steps = len(ours.losses)
     before, capped = statistics.median(ours.seconds(WARM_UP + 1, cap_after)), ours.seconds(cap_after + 1, steps)
     slowdown = statistics.median(capped) / before
@@ -98,13 +105,17 @@ def report(control: Run, ours: Run, cap_after: int, check_time: bool) -> bool:
     print(f"step on gloo, healthy: {statistics.median(control.seconds(WARM_UP + 1, steps)):.2f} s (emulated network)")
     print(f"step on Theseus, healthy: {before:.2f} s")
     print(f"step on Theseus, capped: {slowdown:.2f} times that; the slowest {max(capped) / before:.2f} times")
+    print(f"the capped NIC has carried {ours.share:.0%} of its host's bytes")
     if chosen:
         print(f"healed: AllReduce runs on {', '.join(chosen)}")
     elif racing:
         print(f"not judged yet: AllReduce runs on {', '.join(racing)} and on the default in turns")
+    elif ours.plans:
+        print("the healing plan was no faster than rail failover: AllReduce runs on the default")
     else:
-        print(f"not healed: {sorted(ours.plans) or 'no plan has run'}")
-    return bool(chosen or racing) and apart <= LOSS_TOLERANCE and (slowdown <= SLOWDOWN_TARGET or not check_time)
+        print("not healed: no plan has run")
+    is_avoided = bool(ours.plans) and ours.share <= MOST_SHARE
+    return is_avoided and apart <= LOSS_TOLERANCE and (slowdown <= SLOWDOWN_TARGET or not check_time)
 
 
 def is_user(name: str) -> bool:

@@ -43,7 +43,7 @@ def test_the_job_heals_and_its_losses_are_those_of_gloo(tmp_path, monkeypatch):
     done = subprocess.run([sys.executable, EXAMPLE / "run.py", *options], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.count("its CPU tensors go through Theseus") == 1
-    assert ": AllReduce runs on heal." in done.stdout
+    assert ": AllReduce runs on heal." in done.stdout or "no faster than rail failover" in done.stdout
 
 
 @pytest.mark.slow

@@ -95,7 +95,9 @@ def test_a_cancelled_job_leaves_a_report_that_names_its_slow_nic(slurm):
     nodes.until(lambda: "iter 15:" in slurm.output(job), "the job does not train")
     nodes.bed.cap(1, 1, 0.1)
     nic = nodes.bed.shape.interfaces()[1]
-    nodes.until(lambda: "healed" in slurm.output(job), "the job does not heal")
+    # With two NICs, failover is as fast as a plan, so the judge may keep either.
+    avoided = rf"traffic (now avoids|is steered away from) NIC {nic} of host host1"
+    nodes.until(lambda: re.search(avoided, slurm.output(job)), "the job does not avoid the NIC")
     slurm.run("scancel", job)
     assert slurm.final_state(job) == "CANCELLED"
     summary = slurm.output(job).partition("CANCELLED")[2]

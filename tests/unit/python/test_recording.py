@@ -101,7 +101,7 @@ class Story:
         self.lines = []
         self.found = Findings(True, rate=1.25e9, log_id=1)
         self.heals = -1
-        self.relieved = self.gained = ()
+        self.relieved = self.gained = self.failed_over = ()
         self.began = {}
         self.hosts = {host: [rank + 1] for rank, host in enumerate("abc")}  # their processes
         self.regroup("world")
@@ -134,13 +134,13 @@ class Story:
                             (Nic("eth0"), Nic("eth1")),
                             relieved=self.relieved,
                             gained=self.gained,
+                            failed_over=self.failed_over,
                         ),
                         self.now,
                     )
                 narrator.name_hosts(members)
                 self.tell(narrator.second(self.now, EPOCH + self.now, members, self.found.rate, place == 0))
-                found = replace(self.found, relieved=narrator.relieved(self.now))
-                self.tell(narrator.events(self.now, EPOCH + self.now, found, self.heals, place == 0))
+                self.tell(narrator.events(self.now, EPOCH + self.now, self.found, self.heals, place == 0))
         return [(e.what, e.host, e.nic or e.rank) for e in self.lines[known:] if isinstance(e, Event)]
 
     def tell(self, lines):
@@ -177,6 +177,14 @@ def test_the_counters_show_whether_traffic_has_left_a_slow_nic(healthy, slow, is
     assert seen == ({1} if is_relieved else set())
     relief.take({0: 0, 1: 100}, {1})
     assert not relief.nics
+
+
+def test_a_nic_that_failover_alone_relieves_is_said_to_be_avoided_and_is_still_probed():
+    story = Story()
+    story.slow(0.1)
+    story.failed_over = (7,)
+    assert story.run(5) == [("slow", "node-b", "eth1"), ("network", "node-b", "eth1")]
+    assert not story.narrators[0].relieved(story.now)
 
 
 def test_only_a_nic_whose_traffic_has_moved_is_said_to_be_avoided():

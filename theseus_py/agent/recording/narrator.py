@@ -165,8 +165,10 @@ class Narrator:
 
         `heals` is as in a pulse, for this host and newer.
         """
-        maps = {heals, *(pulse.heals for pulse in self.fresh(now).values())} if found.published else set()
-        found = replace(found, gained={nic for pulse in self.fresh(now).values() for nic in pulse.gained})
+        pulses = self.fresh(now).values()
+        maps = {heals, *(pulse.heals for pulse in pulses)} if found.published else set()
+        relieved = {nic for pulse in pulses for nic in (*pulse.relieved, *pulse.failed_over)}
+        found = replace(found, relieved=relieved, gained={nic for pulse in pulses for nic in pulse.gained})
         events = self.network.events(time, found, self.names, self._speeds(now, found), maps)
         return self._told(time, events) if writes else []
 

@@ -27,7 +27,7 @@ from theseus_py.agent.raft.members import Members
 from theseus_py.agent.recording.file import RecordFile, new_path, shared_file
 from theseus_py.agent.recording.findings import low_priority_notes
 from theseus_py.agent.recording.history import History
-from theseus_py.agent.recording.in_use import avoids, healing_map, is_unjudged, schedules_of
+from theseus_py.agent.recording.in_use import avoids, healing_map, is_on_trial, is_unjudged, schedules_of
 from theseus_py.agent.recording.messages import Lines, Mark, Message, Names, Over, Pulse, Tell
 from theseus_py.agent.recording.meter import Meter
 from theseus_py.agent.recording.narrator import Narrator, Troubles, dated, is_printed, trouble_of
@@ -167,23 +167,27 @@ class Recorder:
         findings, facts = self._hardware.report(self._own_name, [nic.name for nic in meter.nics if meter.sent_by(nic)])
         if meter.yields:
             findings += low_priority_notes(with_names(self.findings().causes, self.names))
+        relieved, failed_over = self._own_relieved()
         pulse = Pulse(
             self.name, self._history.last, self._names.digest, meter.processes,
             tuple(Nic(each.name, each.rate) for each in meter.nics), meter.steps, meter.sent,
             healing_map(agent.rank_reports(), self.findings()), troubles, self._schedules if is_news else None,
-            meter.earlier_steps, self._own_relieved(), findings=findings, hardware=facts.encode(),
+            meter.earlier_steps, relieved, findings=findings, hardware=facts.encode(),
             counted_steps=meter.counted_steps, failures=meter.failures, succeeded=meter.has_succeeded,
-            spans=meter.spans, gained=meter.gained(self.findings().published),
+            spans=meter.spans, gained=meter.gained(self.findings().published), failed_over=failed_over,
             file=self._file.path.name if self._is_open and self._file and not self._problem() else "",
         )  # fmt: skip
         self._send({*agent.members.voters, agent.host}, pulse)
 
-    def _own_relieved(self) -> tuple[int, ...]:
-        """Follows the NICs' loads. Our own plans and failover lower them too, but are no detours of the net plugin."""
+    def _own_relieved(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
+        """Follows the NICs' loads. Returns the slow NICs that the net plugin relieves, and those that failover does."""
         meter, found = self._meter, self.findings()
         self._relief.take({nic.id: meter.last_bytes[nic.id] for nic in meter.nics}, found.published)
-        lacks_nccl = {each.library for each in self._schedules} == {"theseus"}
-        return () if lacks_nccl or any(avoids(each.schedule, found) for each in self._schedules) else self._relief.nics
+        if not self._relief.nics or any(avoids(each.schedule, found) for each in self._schedules):
+            return (), ()
+        if {each.library for each in self._schedules} != {"theseus"}:
+            return self._relief.nics, ()
+        return (), (() if is_on_trial(self._agent.rank_reports(), found) else self._relief.nics)
 
     def _follow_members(self) -> None:
         members = self._agent.members
@@ -386,7 +390,7 @@ class Recorder:
         is_leader = agent.replica is not None and agent.replica.is_leader
         self.relieved = narrator.relieved(now)
         if not sums:
-            found = replace(found, is_unjudged=is_unjudged(agent.rank_reports(), found), relieved=self.relieved)
+            found = replace(found, is_unjudged=is_unjudged(agent.rank_reports(), found))
             lines = narrator.events(now, time.time(), found, healing_map(agent.rank_reports(), found), leads)
         else:
             if is_leader:

@@ -1,6 +1,6 @@
 """Finds the slow NICs of this host whose traffic has moved to its other NICs, from the bytes that they send. Pure.
 
-The net plugin makes its detours without the agents, so this is how they learn of one.
+The net plugin and rail failover act without the agents, so this is how they learn of it.
 """
 
 from __future__ import annotations
