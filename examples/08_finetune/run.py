@@ -100,7 +100,8 @@ def report(control: Run, ours: Run, cap_after: int, check_time: bool) -> bool:
     before, capped = statistics.median(ours.seconds(WARM_UP + 1, cap_after)), ours.seconds(cap_after + 1, steps)
     slowdown = statistics.median(capped) / before
     apart = max(abs(own - theirs) / theirs for own, theirs in zip(ours.losses, control.losses, strict=True))
-    chosen, racing = (sorted(name for name, its in ours.plans if its == each) for each in ("chosen", "racing"))
+    standings = "chosen", "racing", "slower"
+    chosen, racing, slower = (sorted(name for name, its in ours.plans if its == each) for each in standings)
     print(f"\nloss: {ours.losses[0]:.4f} to {ours.losses[-1]:.4f}; differs from gloo's by at most {apart:.1e} of it")
     print(f"step on gloo, healthy: {statistics.median(control.seconds(WARM_UP + 1, steps)):.2f} s (emulated network)")
     print(f"step on Theseus, healthy: {before:.2f} s")
@@ -110,11 +111,11 @@ def report(control: Run, ours: Run, cap_after: int, check_time: bool) -> bool:
         print(f"healed: AllReduce runs on {', '.join(chosen)}")
     elif racing:
         print(f"not judged yet: AllReduce runs on {', '.join(racing)} and on the default in turns")
-    elif ours.plans:
+    elif slower:
         print("the healing plan was no faster than rail failover: AllReduce runs on the default")
     else:
-        print("not healed: no plan has run")
-    is_avoided = bool(ours.plans) and ours.share <= MOST_SHARE
+        print(f"not healed: {sorted(ours.plans) or 'no plan has run'}")
+    is_avoided = bool(chosen or racing or slower) and ours.share <= MOST_SHARE
     return is_avoided and apart <= LOSS_TOLERANCE and (slowdown <= SLOWDOWN_TARGET or not check_time)
 
 

@@ -57,6 +57,7 @@ class Period:
     spans: list[Span] = field(default_factory=list)
     healed: bool = False
     restored: bool = False
+    avoided: bool = False
 
 
 def faults_of(record: Record) -> tuple[list[Fault], list[Period]]:
@@ -101,7 +102,7 @@ class _Sweep:
                 self.periods[-1].healed = True
         elif event.what == "network" and event.nic:
             for fault in self._meant_by(event):
-                fault.avoided = True
+                fault.avoided = self.periods[-1].avoided = True
         elif event.what == "restored":
             self._close(self._meant_by(event), event.time, restored=True)
 

@@ -29,7 +29,7 @@ METHOD = (
     "Without healing means a fixed plan and no failover: every NIC of a host carries an equal share, and each step "
     "waits for the slowest. The estimate takes a healthy step from before the fault, and stretches the time of that "
     "share by the NIC's measured speed. The time saved is what such a job would need to make up the steps by which it "
-    "fell behind. The lower figure holds if computation hides all traffic. Only healed faults save time."
+    "fell behind. The lower figure holds if computation hides all traffic. Only avoided NICs save time."
 )
 
 _NEAREST = 64  # healthy samples that describe the job at the time of a fault
@@ -43,7 +43,7 @@ class Saving:
 
     stalls: a NIC was dead at the end, so the job without healing would not have got this far; `seconds` then assumes
         that the NIC was replaced at that moment
-    counted, unknown: healed periods with an estimate, and those that lack the measurements for one
+    counted, unknown: periods with an estimate, and those that lack the measurements for one
     step_times: begin, end and the seconds of a step without healing
     """
 
@@ -56,10 +56,10 @@ class Saving:
 
 
 def estimate(periods: Sequence[Period], pace: Pace, hosts: Mapping[str, Host]) -> Saving:
-    """Returns the saving of all healed periods."""
+    """Returns the saving of all periods in which traffic avoided a NIC."""
     saving = Saving()
     for period, healthy, _ in _with_healthy_steps(periods, pace):
-        if not period.healed:
+        if not (period.healed or period.avoided):
             continue
         # A NIC that was slow throughout leaves only the healed steps, which are nearly as fast as healthy ones.
         usual = healthy or pace.usual(np.arange(*np.searchsorted(pace.end, (period.begin, period.end), side="right")))

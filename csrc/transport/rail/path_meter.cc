@@ -25,6 +25,7 @@ void PathMeter::measure(uint64_t now, const PathSample& sample, uint64_t min_win
   const auto [acknowledged, arrived, in_flight, stalled_ns, backlogged] = sample;
   const uint64_t moved = acknowledged - acknowledged_;
   const uint64_t span = started_ ? now - measured_at_ns_ : 0;
+  const uint64_t whole_window_ns = std::max(kWindowNs, min_window_ns);
   // Stalls are reported rarely, and then cover earlier spans too.
   if (stalled_ns > stalled_ns_) stalled_at_ns_ = now;
   not_counted_ns_ += stalled_ns - stalled_ns_;
@@ -37,8 +38,8 @@ void PathMeter::measure(uint64_t now, const PathSample& sample, uint64_t min_win
     // A standstill counts only once it has ended. Else it would lower the rate by which its own length is judged.
     unmoved_ns_ += span - stalled;
     // A slow path acknowledges one segment in several windows, and would seem fast in the last of them.
-    const bool spans_windows = rate_ == 0 && unmoved_ns_ > window_ns_;
-    window_bytes_ += spans_windows ? moved * window_ns_ / unmoved_ns_ : moved;
+    const bool spans_windows = rate_ == 0 && unmoved_ns_ > whole_window_ns;
+    window_bytes_ += spans_windows ? moved * whole_window_ns / unmoved_ns_ : moved;
     if (moved > 0) steady_ns_ += std::exchange(unmoved_ns_, 0);
     steady_bytes_ += moved;
   }
@@ -58,7 +59,7 @@ void PathMeter::measure(uint64_t now, const PathSample& sample, uint64_t min_win
   arrived_ = arrived;
   stalled_ns_ = stalled_ns;
   backlogged_ = backlogged;
-  if (window_ns_ < std::max(kWindowNs, min_window_ns)) return;
+  if (window_ns_ < whole_window_ns) return;
   rate_ = static_cast<double>(window_bytes_) * 1e9 / static_cast<double>(window_ns_);
   window_ns_ = window_bytes_ = 0;
   rated_at_ns_ = now;

@@ -23,7 +23,7 @@ from theseus_py.agent.recording.history import History
 from theseus_py.agent.recording.messages import START, Process, Pulse
 from theseus_py.agent.recording.narrator import Narrator
 from theseus_py.agent.recording.network import Findings
-from theseus_py.agent.recording.relief import Relief
+from theseus_py.agent.recording.relief import Failover, Relief
 from theseus_py.agent.recording.samples import Sampler, Thinner
 from theseus_py.agent.recording.steps import StepLearner, find_steps
 from theseus_py.record import AnyLine, Event, Header, Hosts, Nic, Sample
@@ -177,6 +177,17 @@ def test_the_counters_show_whether_traffic_has_left_a_slow_nic(healthy, slow, is
     assert seen == ({1} if is_relieved else set())
     relief.take({0: 0, 1: 100}, {1})
     assert not relief.nics
+
+
+@pytest.mark.parametrize(
+    ("reads", "found"),
+    [([{0: -100, 1: 40, 2: 40}, {}], {1}), ([{0: -100, 1: -5}], set()), ([{1: 40}, {1: 40}, {0: -100}], set())],
+    ids=["between computations", "a NIC that only lags", "in turns with a plan"],
+)
+def test_failover_is_seen_in_the_bytes_that_it_resends(reads, found):
+    failover = Failover()
+    assert {nic for resent in reads * 10 for nic in failover.take(resent, {1})} == found
+    assert not failover.take({}, ())
 
 
 def test_a_nic_that_failover_alone_relieves_is_said_to_be_avoided_and_is_still_probed():

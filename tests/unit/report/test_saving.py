@@ -168,3 +168,8 @@ def test_traffic_that_was_steered_away_is_neither_healed_nor_a_slow_network(tmp_
     assert summary.headline() == "NIC eth0 of a was slow, and traffic was steered away; the gain was not measured."
     (repair,) = summary.repairs
     assert "not seen" not in repair.finding
+    events[1] = Event(BEGIN + 6, "healed", "", "a", "eth0", 0.1)
+    assert summary.saving.seconds == pytest.approx(
+        summary_of(tmp_path, [*opening(), *events, *samples(0, 30)]).saving.seconds
+    )
+    assert summary.saving.seconds > 0

@@ -51,7 +51,7 @@ TEST(PathMeter, SpreadsARareSegmentOverTheWindowsThatItTook) {
     path.measure(millisecond * kMillisecond, {acknowledged, acknowledged, 1 << 20, 0, true});
     const double speed = path.compare(200 * kSegment);
     if (millisecond > 100) {
-      ASSERT_LE(speed, 0.1) << millisecond;
+      ASSERT_NEAR(speed, 0.1, 0.01) << millisecond;
     }
   }
 }

@@ -8,7 +8,7 @@ from theseus_py.agent.ipc.reports import RankReport, communicators_of
 from theseus_py.agent.recording.network import Findings
 from theseus_py.record import Schedule
 
-__all__ = ["avoids", "healing_map", "is_on_trial", "is_unjudged", "schedules_of"]
+__all__ = ["avoids", "healing_map", "is_unjudged", "schedules_of"]
 
 _AVOIDING = ("nccl-relay", "relay")  # variants that follow the NICs' health without a healing schedule
 
@@ -38,12 +38,6 @@ def healing_map(reports: Reports, found: Findings) -> int:
         return -1
     names = {each.winner for _, report in reports for each in report.studies}
     return found.healing if any(avoids(name, found) for name in names) else -1
-
-
-def is_on_trial(reports: Reports, found: Findings) -> bool:
-    """Whether a plan around the slow NICs still takes turns with the default."""
-    studies = (each for _, its in reports for each in its.studies if not each.settled)
-    return any(avoids(entrant.variant, found) for each in studies for entrant in each.entrants)
 
 
 def is_unjudged(reports: Reports, found: Findings) -> bool:

@@ -52,7 +52,7 @@ class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     hardware: bytes = b""  # its encoded Facts (hardware/judges/cluster.py)
     spans: bytes = b""  # the rows of stragglers/timeline.py
     gained: tuple[int, ...] = ()  # the ids of any host's slow NICs around which its detours have measured faster
-    failed_over: tuple[int, ...] = ()  # as `relieved`, where our own transport has moved the traffic without a plan
+    failed_over: tuple[int, ...] = ()  # the ids of any host's slow NICs whose messages it resends over other rails
 
     @property
     def is_sending(self) -> bool:

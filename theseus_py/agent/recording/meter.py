@@ -38,10 +38,11 @@ class _Flows:
         self._page = None
         with contextlib.suppress(TheseusError):  # of another build
             self._page = None if descriptor is None else _core.FlowPage(descriptor)
-        self._before: list[tuple[int, int, int]] = []
+        self._before: list[tuple[int, int, int, int]] = []
         self._read_at = 0.0
         self.nics: list[NicInfo] = []
         self.count = 0
+        self.resent: Counter[int] = Counter()  # in the last read, as relief.Failover takes it
         self.gained: dict[int, float] = {}  # by the NICs at both ends of a flow: when its detour has measured faster
         self.sent = self.backlogged = 0.0  # bytes per second, and the share of the time of the busiest flow
 
@@ -54,20 +55,23 @@ class _Flows:
         sent: Counter[int] = Counter()
         if self._page is None:
             return sent
-        rows, backlogged_ns = self._page.read(), 0
+        rows, backlogged_ns, self.resent = self._page.read(), 0, Counter()
         self.gained = {nic: at for nic, at in self.gained.items() if now < at + _GAIN_SECONDS}
         if not self.nics or len(rows) != self.count:
             self.nics = nics_of(self._page.head())
         # Rows keep their places.
-        for row, before in zip(rows, [*self._before, *[(0, 0, 0)] * len(rows)], strict=False):
-            sent[row["nic"]] += max(0, row["bytes"] - before[0])
+        for row, before in zip(rows, [*self._before, *[(0, 0, 0, 0)] * len(rows)], strict=False):
+            own, resent = max(0, row["bytes"] - before[0]), row["rescued_bytes"] - before[3]
+            sent[row["nic"]] += own
+            for nic in (row["nic"], row["peer_nic"]) if own or resent else ():
+                self.resent[nic] += resent - own
             backlogged_ns = max(backlogged_ns, row["backlogged_ns"] - before[1])
             if row["detour_gains"] > before[2]:
                 self.gained |= {row["nic"]: now, row["peer_nic"]: now}
         if self._read_at:
             self.sent = sent.total() / (now - self._read_at)
             self.backlogged = backlogged_ns / 1e9 / (now - self._read_at)
-        self._before = [(row["bytes"], row["backlogged_ns"], row["detour_gains"]) for row in rows]
+        self._before = [(row["bytes"], row["backlogged_ns"], row["detour_gains"], row["rescued_bytes"]) for row in rows]
         self._read_at, self.count = now, len(rows)
         return sent
 
@@ -150,6 +154,7 @@ class Meter:
         self.nics: tuple[NicInfo, ...] = ()
         self.sent = 0.0
         self.last_bytes: Counter[int] = Counter()  # by NIC id, what the last measurement has added
+        self.last_resent: Counter[int] = Counter()  # as relief.Failover takes it
         self.steps: float | None = None
         self.earlier_steps = 0.0  # those before `steps` was known
         self.steps_in_all = 0.0
@@ -241,10 +246,11 @@ class Meter:
     def measure(self, now: float) -> None:
         watched = list(self._watched.values())
         self._rounds += 1
-        self.last_bytes = Counter()
+        self.last_bytes, self.last_resent = Counter(), Counter()
         if self._rounds % (1 + sum(each.flows.count for each in watched) // _FLOWS_PER_READ) == 0:
             for each in watched:
                 self.last_bytes.update(each.flows.read(now))
+                self.last_resent.update(each.flows.resent)
         if any(each.flows.has_low_level for each in watched):
             self._yields_until = now + _YIELD_SECONDS
         self._nic_bytes += self.last_bytes

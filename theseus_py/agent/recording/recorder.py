@@ -27,12 +27,12 @@ from theseus_py.agent.raft.members import Members
 from theseus_py.agent.recording.file import RecordFile, new_path, shared_file
 from theseus_py.agent.recording.findings import low_priority_notes
 from theseus_py.agent.recording.history import History
-from theseus_py.agent.recording.in_use import avoids, healing_map, is_on_trial, is_unjudged, schedules_of
+from theseus_py.agent.recording.in_use import avoids, healing_map, is_unjudged, schedules_of
 from theseus_py.agent.recording.messages import Lines, Mark, Message, Names, Over, Pulse, Tell
 from theseus_py.agent.recording.meter import Meter
 from theseus_py.agent.recording.narrator import Narrator, Troubles, dated, is_printed, trouble_of
 from theseus_py.agent.recording.network import Findings, with_names
-from theseus_py.agent.recording.relief import Relief
+from theseus_py.agent.recording.relief import Failover, Relief
 from theseus_py.agent.state import StateFolder
 from theseus_py.agent.view import AgentView
 from theseus_py.diagnosis.evidence import Evidence, host_label
@@ -79,6 +79,7 @@ class Recorder:
         """Starts the record of another job."""
         self._history, self._narrator = History(), Narrator()
         self._meter, self._relief = Meter(), Relief()
+        self._failover = Failover()
         self._hardware.close()
         self.relieved: set[int] = set()  # on a voter: as in a pulse, for all hosts
         self._names = Names(0, {})
@@ -167,27 +168,24 @@ class Recorder:
         findings, facts = self._hardware.report(self._own_name, [nic.name for nic in meter.nics if meter.sent_by(nic)])
         if meter.yields:
             findings += low_priority_notes(with_names(self.findings().causes, self.names))
-        relieved, failed_over = self._own_relieved()
         pulse = Pulse(
             self.name, self._history.last, self._names.digest, meter.processes,
             tuple(Nic(each.name, each.rate) for each in meter.nics), meter.steps, meter.sent,
             healing_map(agent.rank_reports(), self.findings()), troubles, self._schedules if is_news else None,
-            meter.earlier_steps, relieved, findings=findings, hardware=facts.encode(),
+            meter.earlier_steps, self._own_relieved(), findings=findings, hardware=facts.encode(),
             counted_steps=meter.counted_steps, failures=meter.failures, succeeded=meter.has_succeeded,
-            spans=meter.spans, gained=meter.gained(self.findings().published), failed_over=failed_over,
+            spans=meter.spans, gained=meter.gained(self.findings().published),
+            failed_over=self._failover.take(meter.last_resent, self.findings().published),
             file=self._file.path.name if self._is_open and self._file and not self._problem() else "",
         )  # fmt: skip
         self._send({*agent.members.voters, agent.host}, pulse)
 
-    def _own_relieved(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
-        """Follows the NICs' loads. Returns the slow NICs that the net plugin relieves, and those that failover does."""
+    def _own_relieved(self) -> tuple[int, ...]:
+        """Follows the NICs' loads. Our own plans and failover lower them too, but are no detours of the net plugin."""
         meter, found = self._meter, self.findings()
         self._relief.take({nic.id: meter.last_bytes[nic.id] for nic in meter.nics}, found.published)
-        if not self._relief.nics or any(avoids(each.schedule, found) for each in self._schedules):
-            return (), ()
-        if {each.library for each in self._schedules} != {"theseus"}:
-            return self._relief.nics, ()
-        return (), (() if is_on_trial(self._agent.rank_reports(), found) else self._relief.nics)
+        lacks_nccl = {each.library for each in self._schedules} == {"theseus"}
+        return () if lacks_nccl or any(avoids(each.schedule, found) for each in self._schedules) else self._relief.nics
 
     def _follow_members(self) -> None:
         members = self._agent.members

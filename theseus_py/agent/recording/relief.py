@@ -1,4 +1,4 @@
-"""Finds the slow NICs of this host whose traffic has moved to its other NICs, from the bytes that they send. Pure.
+"""Finds the slow NICs whose traffic has moved to other NICs, from the counters of this host's flows. Pure.
 
 The net plugin and rail failover act without the agents, so this is how they learn of it.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 
-__all__ = ["Relief"]
+__all__ = ["Failover", "Relief"]
 
 _RELIEVED = 0.8  # of its usual share; one of two NICs keeps two thirds of that at half speed
 # Without a detour, a slow NIC falls behind only during a call, and then sends alone.
@@ -17,8 +17,25 @@ _READS_OF_SPAN = 10
 _IDLE = 0.05  # of the bytes of a usual read
 
 
+class Failover:
+    """Follows the messages that are resent over other rails. NICs are known by their ids."""
+
+    def __init__(self) -> None:
+        self._reads: dict[int, int] = {}
+
+    def take(self, resent: Mapping[int, int], slow: Collection[int]) -> tuple[int, ...]:
+        """Returns the slow NICs most of whose bytes keep being resent.
+
+        `resent` has, for both ends of each active flow, the bytes resent since the last read minus those sent.
+        """
+        self._reads = {nic: self._reads.get(nic, 0) for nic in slow}
+        if resent:
+            self._reads = {nic: reads + 1 for nic, reads in self._reads.items() if resent.get(nic, 0) > 0}
+        return tuple(nic for nic, reads in self._reads.items() if reads >= _READS_IN_A_ROW)
+
+
 class Relief:
-    """NICs are known by their ids."""
+    """Follows the shares of this host's NICs, which are known by their ids."""
 
     def __init__(self) -> None:
         self._usual: Counter[int] = Counter()  # bytes while no NIC was slow
