@@ -25,8 +25,11 @@ class Bed(Testbed):
 
     def silence(self, host: int) -> None:
         """A NIC at 0 still passes 1 KB a second. A job can go on over that for minutes, and rightly does not fail."""
-        chain = 'chain input { type filter hook input priority 0; iifname "eth*" drop; }'
-        assert self.start(host, ["nft", f"table inet silence {{ {chain}; }}"]).wait(WAIT_LIMIT) == 0
+        own = ", ".join(self.address(host, nic) for nic in range(self.shape.nics))
+        for each in range(self.shape.hosts):
+            packets = 'iifname "eth*"' if each == host else f"ip saddr {{ {own} }}"
+            chain = f"chain input {{ type filter hook input priority 0; {packets} drop; }}"
+            assert self.start(each, ["nft", f"table inet silence {{ {chain}; }}"]).wait(WAIT_LIMIT) == 0
 
     def reset(self, host: int, which: str) -> None:
         with open(os.devnull, "w") as quiet:
