@@ -115,7 +115,7 @@ class Causes:
             speeds = [
                 reading.speeds[way]
                 for way in range(2)
-                for partner, reading in self._paths.of((other, way)).items()
+                for partner, reading in self._beside(nic, (other, way)).items()
                 if reading.is_firm and partner not in self.named and not self._paths.is_excused((other, way), reading)
                 if reading.probes or max(reading.since, reading.at) >= oldest
             ]
@@ -123,6 +123,22 @@ class Causes:
             if other in self.named or not any(_are_alike(speed, health) for speed in speeds):
                 return False
         return bool(siblings)
+
+    def _beside(self, nic: Nic, end: End) -> dict[Nic, Reading]:
+        """Returns the readings of another NIC of the host, without paths whose probes were fast while `nic` was slow.
+
+        Ranks that are short of CPU time find such a path slow again and again.
+        """
+        paths = self._paths
+        if paths.are_too_fast or not paths.of(end):
+            return paths.of(end)
+        began = (each.since for way in range(2) for each in paths.of((nic, way)).values() if each.probes)
+        since = min(began, default=math.inf)
+        return {
+            partner: each
+            for partner, each in paths.of(end).items()
+            if paths.fast_at(path_of(end, partner)) < max(since, each.at - SURVEY_SECONDS)
+        }
 
     def _nics_of(self, host: int) -> list[Nic]:
         return [(host, rail) for rail in np.flatnonzero(self._ids[host]).tolist()]
@@ -223,6 +239,18 @@ class Causes:
         case.is_host &= now - case.since >= _STALL_SECONDS  # its first probes may have met several other faults
         way = max(range(2), key=lambda way: (len(firm[way]), -paths.exceeded_at((nic, way), health)))
         self._survey(now, (nic, way), slow[way], panel, marked)
+        if not paths.are_too_fast and (case.alike or self._is_shared_by_siblings((nic, way), slow[way])):
+            self._ask_siblings(now, nic)
+
+    def _ask_siblings(self, now: float, nic: Nic) -> None:
+        """Asks for a probe of a path of the host's other NICs that only the ranks have found slow."""
+        ends = ((other, way) for other in self._nics_of(nic[0]) if other != nic for way in range(2))
+        slow = (
+            path_of(end, partner) for end in ends for partner, its in self._beside(nic, end).items() if not its.probes
+        )
+        path = min(slow, key=self._paths.tried_at, default=None)
+        if path is not None and now - self._paths.tried_at(path) >= AGAIN_SECONDS:
+            self.probes.add(path)
 
     def _needs_repeat(self, now: float, end: End, slow: Mapping[Nic, Reading], panel: list[Nic]) -> bool:
         """Asks for new probes with all hosts of a proof, if other faults may have caused some of its measurements."""
@@ -287,10 +315,12 @@ class Causes:
         case.alike = {*own, *(other for its in doubted for host in its for other in self._nics_of(host))}
 
     def _is_probed_with(self, panel: list[Nic], own: list[Nic], health: float) -> bool:
-        """Whether probes have been slow with all hosts of a panel. A slow rank there slows only the flows."""
-        slow = (self._slow((nic, way), health) for nic in own for way in range(2))
-        probed = {partner[0] for its in slow for partner, each in its.items() if each.probes}
-        return self._paths.are_too_fast or all(host in probed for host, _ in panel)
+        """Whether probes have been slow on all NICs, and with all hosts of a panel. A slow rank slows only flows."""
+        probed = [
+            {partner[0] for way in range(2) for partner, each in self._slow((nic, way), health).items() if each.probes}
+            for nic in own
+        ]
+        return self._paths.are_too_fast or (all(probed) and {host for host, _ in panel} <= set().union(*probed))
 
     def _is_proven(self, end: End, slow: Mapping[Nic, Reading], panel: list[Nic], marked: Collection[Nic]) -> bool:
         nic, far = end[0], 1 - end[1]
@@ -342,7 +372,7 @@ class Causes:
         return bool(siblings) and all(
             any(
                 each.is_used and partner[0] in speeds and _are_alike(each.speeds[way], speeds[partner[0]])
-                for partner, each in self._paths.of((other, way)).items()
+                for partner, each in self._beside(end[0], (other, way)).items()
                 if partner not in self.named and other not in self.named
             )
             for other in siblings

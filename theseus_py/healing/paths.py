@@ -337,6 +337,10 @@ class Paths:
         """Whether a path carries nothing. Probes of both directions also time out behind the queue of a slow one."""
         return self.readings[path].is_dead and path not in self._delivered and path[::-1] not in self._delivered
 
+    def fast_at(self, path: Path) -> float:
+        """Returns when a probe last found both ends at full speed, unless a later one was slow."""
+        return self._fast.get(path, -math.inf)
+
     def tried_at(self, path: Path) -> float:
         return self._tried.get(path, -math.inf)
 

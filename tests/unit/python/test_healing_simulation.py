@@ -142,6 +142,26 @@ def test_a_second_slow_nic_is_named_beside_a_lasting_fault(rate: float, first: F
     assert job.run(15.0, lambda: (0, 1) in job.named), job.story("the slow NIC is not named")
 
 
+class StarvedJob(Job):
+    """Once it has a fault, its ranks are late on the first NIC of host 1 too, which probes do not notice."""
+
+    def _traffic(self, window):
+        moved, waited, avoided = super()._traffic(window)
+        for row, path in enumerate(self._paths):
+            if self.faults and (1, 0) in path and waited[row] and self.now % 1 < 0.5:
+                moved[row], waited[row] = 0.05 * self.rate * window, window
+        return moved, waited, avoided
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_slow_flows_of_the_hosts_other_nic_neither_hide_a_nic_nor_blame_the_host(seed: int) -> None:
+    job = StarvedJob(Shape(3, 2, False, False, False, False), 25e6, seed, given=True)
+    warm_up(job)
+    job.set_faults([Fault("nic", (1, 1), 0.1)])
+    job.run(15.0, lambda: job.named or "host" in dict(job.causes))
+    assert set(job.named) == {(1, 1)}, job.story("the slow NIC is not named")
+
+
 @pytest.mark.parametrize("hosts", [2, 3])
 def test_a_host_is_told_from_its_only_partner_or_both_are_listed(hosts: int) -> None:
     job = Job(Shape(hosts, 2, True, False, False, False), 125e6)
