@@ -109,8 +109,9 @@ def estimates(settings: tuple[Setting, ...], folder: Path) -> tuple[list[Result]
             f"saved {without - healed:.1f} s, estimated {saving.seconds:.1f} s from a health of {found or 'nothing'}"
         )
         print(f"  had the agents measured the cap exactly: {_with_true_speed(summary.record, setting.cap):.1f} s")
-        print(f"  lost with healing: {lost:.1f} s, estimated {summary.time_lost or 0:.1f} s")
-        print(f"  a healthy step, which is the least that a record can count: {summary.step_seconds or 0:.1f} s")
+        reported = "not known" if summary.time_lost is None else f"{summary.time_lost:.1f} s"
+        print(f"  lost with healing: {lost:.1f} s, reported as {reported}")
+        print(f"  a healthy step, which is the least that a record can count: {summary.step_seconds or math.nan:.1f} s")
         results.append(Result(f"{setting.name}: error", 100 * abs(saving.seconds / (without - healed) - 1), 20, "%"))
         details.append({"setting": setting.name, "without": without, "healed": healed, "estimate": saving.seconds})
     return results, details

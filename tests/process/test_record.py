@@ -147,9 +147,7 @@ def test_a_slow_nic_is_told_kept_and_scraped(job, tmp_path):
     with prometheus(tmp_path, [*job.ports, controller]) as query:
         eventually(lambda: job.has_steps(0), "steps are counted")
         _core.set_nic_rate(job.hosts[1], 1, RATE / 10)
-        # With two NICs, failover can be as fast as a plan, and the job then says "steered away".
-        outcomes = ["network", "healed"]
-        eventually(lambda: any(e.nic == "127.0.2.2" for its in outcomes for e in job.events(2, its)), "it is avoided")
+        eventually(lambda: any(each.nic == "127.0.2.2" for each in job.events(2, "healed")), "the job heals")
         of_nic = f'{{job_name="{job.name}",host_name="{job.hosts[1]}",nic="127.0.2.2"}}'
         eventually(lambda: query(f"theseus_nic_avoided{of_nic} == 1 and theseus_nic_health_ratio < 0.5"), "a scrape")
         eventually(lambda: query(f'ALERTS{{alertname="TheseusNicSlow",host_name="{job.hosts[1]}"}}'), "an alert")
@@ -166,8 +164,8 @@ def test_a_slow_nic_is_told_kept_and_scraped(job, tmp_path):
     eventually(lambda: any(each.nic == "127.0.2.2" for each in job.events(2, "restored")), "the NIC is restored")
 
     told = [each for each in job.end() if (each.host, each.nic) == (job.hosts[1], "127.0.2.2")]
-    first, *between, last = dict.fromkeys(each.what for each in told)
-    assert (first, last) == ("slow", "restored") and between in (["healed"], ["network"], outcomes)
+    kinds = list(dict.fromkeys(each.what for each in told))  # failover may be told of before the plan has won
+    assert kinds in (["slow", "healed", "restored"], ["slow", "network", "healed", "restored"])
     assert told[0].speed == told[0].health * RATE and "of 200 Mbit/s" in told[0].text
     assert (tmp_path / "output").read_text().count(f"(record: {path})") == 1
     lines = job.record(0)

@@ -82,8 +82,7 @@ def _operator_families(status: dict[str, Any], named: dict[str, str]) -> list[Me
     nics, processes, counts = status["nics"], status["processes"], status["event_counts"]
     known = [nic for nic in nics if nic["speed"]]
     monitor = status["monitor"] or {}
-    own_slow = (each for each in monitor.get("slow", ()) if each["host"] == status["host"])
-    avoided = {each["nic"] for each in own_slow if each["healed"] or each["avoided"]}
+    healed = {each["nic"] for each in monitor.get("slow", ()) if each["host"] == status["host"] and each["healed"]}
     gauge, counter = GaugeMetricFamily, CounterMetricFamily
     return [
         family(gauge, "theseus_nic_health_ratio", "Fraction of its speed that a NIC has left", "nic",
@@ -92,8 +91,8 @@ def _operator_families(status: dict[str, Any], named: dict[str, str]) -> list[Me
                ((nic["name"], nic["health"] * nic["speed"]) for nic in known)),
         family(gauge, "theseus_nic_capacity_bytes_per_second", "What it can carry when healthy", "nic",
                ((nic["name"], nic["speed"]) for nic in known)),
-        family(gauge, "theseus_nic_avoided", "1 while the job's traffic avoids a slow NIC", "nic",
-               ((nic["name"], nic["name"] in avoided) for nic in nics)),
+        family(gauge, "theseus_nic_avoided", "1 while the job is healed around a NIC", "nic",
+               ((nic["name"], nic["name"] in healed) for nic in nics)),
         family(counter, "theseus_nic_sent_bytes", "What the job has sent through a NIC", "nic",
                ((nic["name"], nic["sent"]) for nic in nics)),
         family(gauge, "theseus_network_faults", "Slow paths, trunks and hosts of the job for which no NIC is to blame",

@@ -132,8 +132,8 @@ class Causes:
         paths = self._paths
         if paths.are_too_fast or not paths.of(end):
             return paths.of(end)
-        began = (each.since for way in range(2) for each in paths.of((nic, way)).values() if each.probes)
-        since = min(began, default=math.inf)
+        own = (each for way in range(2) for each in paths.against((nic, way)).items())
+        since = min((its.since for partner, its in own if its.probes and partner not in self.named), default=math.inf)
         return {
             partner: each
             for partner, each in paths.of(end).items()
@@ -243,14 +243,18 @@ class Causes:
             self._ask_siblings(now, nic)
 
     def _ask_siblings(self, now: float, nic: Nic) -> None:
-        """Asks for a probe of a path of the host's other NICs that only the ranks have found slow."""
-        ends = ((other, way) for other in self._nics_of(nic[0]) if other != nic for way in range(2))
-        slow = (
-            path_of(end, partner) for end in ends for partner, its in self._beside(nic, end).items() if not its.probes
-        )
-        path = min(slow, key=self._paths.tried_at, default=None)
-        if path is not None and now - self._paths.tried_at(path) >= AGAIN_SECONDS:
-            self.probes.add(path)
+        """Asks for a probe of one of the host's other NICs that only the ranks have found slow."""
+        wanted = []
+        for other in (each for each in self._nics_of(nic[0]) if each != nic):
+            slow = {
+                path_of((other, way), partner): each
+                for way in range(2)
+                for partner, each in self._beside(nic, (other, way)).items()
+                if partner not in self.named
+            }
+            if slow and not any(each.probes for each in slow.values()):
+                wanted.append((max(map(self._paths.tried_at, slow)), min(slow, key=self._paths.tried_at)))
+        self.probes.update(path for at, path in sorted(wanted)[:1] if now - at >= AGAIN_SECONDS)
 
     def _needs_repeat(self, now: float, end: End, slow: Mapping[Nic, Reading], panel: list[Nic]) -> bool:
         """Asks for new probes with all hosts of a proof, if other faults may have caused some of its measurements."""

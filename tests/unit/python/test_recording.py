@@ -7,8 +7,10 @@ import json
 import os
 import random
 import threading
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
@@ -21,6 +23,7 @@ from theseus_py.agent.ipc.wire import BadFrame, Packer
 from theseus_py.agent.recording import file as files
 from theseus_py.agent.recording.history import History
 from theseus_py.agent.recording.messages import START, Process, Pulse
+from theseus_py.agent.recording.meter import _Flows
 from theseus_py.agent.recording.narrator import Narrator
 from theseus_py.agent.recording.network import Findings
 from theseus_py.agent.recording.relief import Failover, Relief
@@ -188,6 +191,18 @@ def test_failover_is_seen_in_the_bytes_that_it_resends(reads, found):
     failover = Failover()
     assert {nic for resent in reads * 10 for nic in failover.take(resent, {1})} == found
     assert not failover.take({}, ())
+
+
+def test_resent_bytes_count_for_both_ends_of_their_flow():
+    def row(nic, peer, sent, resent):
+        return Counter(nic=nic, peer_nic=peer, bytes=sent, rescued_bytes=resent)
+
+    reads = iter([[row(1, 2, 5, 0), row(3, 4, 9, 0)], [row(1, 2, 15, 90), row(3, 4, 9, 0)]])
+    flows = _Flows(None)
+    flows._page, flows.nics, flows.count = SimpleNamespace(read=lambda: next(reads)), ["known"], 2
+    flows.read(1.0)
+    flows.read(2.0)
+    assert dict(flows.resent) == {1: 80, 2: 80}
 
 
 def test_a_nic_that_failover_alone_relieves_is_said_to_be_avoided_and_is_still_probed():
