@@ -242,6 +242,8 @@ class Paths:
         if probe.rate > 0:
             self._delivered[path] = now
         reading.probed_at = now
+        if not self.are_too_fast and probe.rate >= reading.best + MARGIN / 2:
+            reading.outrun_at = [-math.inf, -math.inf]  # other probes have only outrun a starved one
         reading.best = max(probe.rate, reading.best) if probe.rate > 0 else 0.0
         # Where a probe cannot fill a NIC, the job's flows say more, unless a rank has stalled them. Their traffic may
         # be RDMA, which no probe sees.

@@ -60,3 +60,10 @@ def test_a_control_that_has_waited_is_not_replaced_by_one_with_a_marked_nic():
     for now in (0.0, 3.0):
         paths.want(now, [control])
         assert paths.control(((0, 1), 0), {(1, 1)}) == control
+
+
+def test_a_nic_is_not_excused_for_outrunning_a_starved_probe():
+    paths, nic = Paths(np.arange(1, 5).reshape(2, 2)), (1, 1)
+    for now, (partner, rate) in enumerate([((0, 0), 0.1), ((0, 1), 0.5), ((0, 0), 0.5)]):
+        paths.take_probe(now, (nic, partner), Probe(rate))
+    assert set(paths.against((nic, 0))) == {(0, 0), (0, 1)}

@@ -46,6 +46,15 @@ def test_they_keep_to_their_share_although_the_last_result_cost_nothing(last_rat
     assert 0 < cost * begun[ONE] <= PROBE_SECONDS + 1000 * LASTING_SHARE
 
 
+@pytest.mark.parametrize(("health", "is_new"), [(0.3, True), (0.4, False)])
+def test_a_far_lower_mark_gets_a_search_of_its_own_but_only_once(health, is_new):
+    budget = ProbeBudget()
+    probe(budget, range(0, 20, 3), [ONE], {(0, 0): 0.5})
+    assert (probe(budget, range(20, 24), [ONE], {(0, 0): health})[ONE] == 4) == is_new
+    probe(budget, [30], [ONE], {(0, 0): health})
+    assert probe(budget, range(34, 38), [ONE], {(0, 0): health})[ONE] <= 1
+
+
 def test_a_marked_nic_and_a_suspect_take_turns():
     budget, marked = ProbeBudget(), {(0, 0): 0.5}
     probe(budget, range(100), [ONE, OTHER], marked)
@@ -64,7 +73,8 @@ def test_a_nic_is_probed_freely_once_plans_leave_it_out():
 def test_a_very_slow_nic_that_the_job_still_uses_is_not():
     budget = ProbeBudget()
     probe(budget, range(100), [ONE], {})
-    assert probe(budget, range(100, 110), [ONE], {(0, 0): 0.1})[ONE] <= 2
+    assert COST * probe(budget, range(100, 130), [ONE], {(0, 0): 0.1})[ONE] <= BURST_SECONDS  # the new fault's search
+    assert probe(budget, range(130, 140), [ONE], {(0, 0): 0.1})[ONE] <= 2
 
 
 def test_a_long_search_leaves_its_savings_to_the_next_fault():

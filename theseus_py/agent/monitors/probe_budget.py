@@ -17,6 +17,7 @@ LASTING_SHARE = 0.01  # of the job's time, beyond those
 SEARCH_SECONDS = 12.0  # a search for a cause that lasts longer gets only that share
 RESULT_SECONDS = 2.0  # the result of a probe has come by then, if it has one
 _NEW_SECONDS = 120.0  # a suspect or a sign of recovery is new after this long without it
+_FAR_LOWER = 1 / 3
 _IDLE = 0.1  # of a probe's rate; less traffic beside it is not the job's
 _LEAST_TRAFFIC = 1e5  # the same in bytes per second, beside a probe that has timed out
 
@@ -47,6 +48,7 @@ class ProbeBudget:
         self._savings = _Bucket(BURST_SECONDS)
         self._allowance = _Bucket(PROBE_SECONDS)  # what a long search may use of them
         self._search_began = self._searched_at = self._charged_at = -math.inf
+        self._worst, self._marked_at = 1.0, -math.inf  # the mark that has last begun a search; when there last was any
         self._wanted_at: dict[Nic, float] = {}
         self._running: dict[AnyFlow, tuple[float, bool]] = {}  # when each began, and whether it has a reference
         self._fast_at: dict[tuple[Nic, int | None], float] = {}
@@ -76,6 +78,7 @@ class ProbeBudget:
         for nic in [nic for nic, left in self._marked.items() if marked.get(nic, 1.0) > left]:
             self.refund(now, nic)
         self._is_concluded |= self._named != set(named)
+        self._follow_marks(now, min((left for nic, left in marked.items() if nic not in named), default=1.0))
         self._marked, self._named = dict(marked), set(named)
         self._unused = {nic for nic, left in marked.items() if left < least and self._busy_at.get(nic) != left}
         free = [flow for flow in wanted if self._is_free(flow)]
@@ -119,6 +122,15 @@ class ProbeBudget:
             self._savings.give(now, 2 * PROBE_SECONDS)
             self._prolong_search(now)
         self._fast_at[nic, way] = now
+
+    def _follow_marks(self, now: float, worst: float) -> None:
+        """A mark without a name that is far lower than the recent ones is a new fault, and begins a new search."""
+        if now - self._marked_at > _NEW_SECONDS:
+            self._worst = 1.0
+        if worst < _FAR_LOWER * self._worst:
+            self._worst, self._search_began = worst, now
+        if worst < 1:
+            self._marked_at = now
 
     def _follow_search(self, now: float, wanted: Sequence[AnyFlow]) -> None:
         """A search ends with a pause or a conclusion, and does not count while its probes cost little."""

@@ -31,6 +31,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, NamedTuple
 
 from theseus_py import _core
+from theseus_py.agent.peers.arrivals import KernelArrivals, last_stretch
 from theseus_py.agent.peers.channel import Address, Channel, Kind, ProbeEnd
 from theseus_py.agent.peers.traffic import Traffic, traffic_of
 from theseus_py.errors import TheseusError
@@ -405,18 +406,19 @@ class Prober:
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BYTES)
         head = await asyncio.wait_for(end.reader.readexactly(_BUDGET.size), PROBE_SECONDS + _MOST_EXTRA_SECONDS)
         seconds = min(_BUDGET.unpack(head)[0] / 1e3, PROBE_SECONDS)
-        arrivals = [(time.monotonic_ns(), 0)]
+        arrivals, kernel = [(time.monotonic_ns(), 0)], KernelArrivals(raw, PROBE_BYTES)
         meter = _Meter(lambda: self._traffic(raw.getsockname()[0]), 1)
         with contextlib.suppress(TimeoutError, asyncio.TimeoutError):
-            await asyncio.wait_for(_collect(end.reader, arrivals), seconds)
+            await asyncio.wait_for(_collect(end.reader, arrivals, kernel), seconds)
         own = arrivals[-1][1]
-        (moved, ns), others = goodput(arrivals, time.monotonic_ns()), int(meter.rate(own))
+        moved, ns = last_stretch(kernel.samples, PROBE_BYTES, _BURST_BYTES) or goodput(arrivals, time.monotonic_ns())
+        others = int(meter.rate(own))
         if (address := raw.getsockname()[0]) in self.virtual_nics:
             moved, ns = int(min(await self._virtual_rate(address, incoming=True), _UNLIMITED)), 10**9
         payload = _ANSWER.pack(moved, ns, own, others)
         end.writer.write(payload + _tag(end, payload))
         # Closing with unread bytes would reset the connection and could lose the answer.
-        await asyncio.wait_for(_collect(end.reader, arrivals, PROBE_BYTES + 1), PROBE_SECONDS)
+        await asyncio.wait_for(_collect(end.reader, arrivals, kernel, PROBE_BYTES + 1), PROBE_SECONDS)
 
 
 async def _send(writer: asyncio.StreamWriter) -> None:
@@ -426,10 +428,13 @@ async def _send(writer: asyncio.StreamWriter) -> None:
             await writer.drain()
 
 
-async def _collect(reader: asyncio.StreamReader, arrivals: list[tuple[int, int]], most: int = PROBE_BYTES) -> None:
+async def _collect(
+    reader: asyncio.StreamReader, arrivals: list[tuple[int, int]], kernel: KernelArrivals, most: int = PROBE_BYTES
+) -> None:
     """Notes what comes in until it is `most` in all, or the end."""
     while (total := arrivals[-1][1]) < most and (data := await reader.read(min(len(_CHUNK), most - total))):
         arrivals.append((time.monotonic_ns(), total + len(data)))
+        kernel.sample()
 
 
 def _tag(end: ProbeEnd, payload: bytes) -> bytes:

@@ -1,0 +1,41 @@
+"""The time of a probe whose receiver reads late."""
+
+import socket
+import time
+
+import pytest
+
+from theseus_py.agent.peers.arrivals import KernelArrivals, last_stretch
+
+
+@pytest.mark.parametrize(
+    ("samples", "stretch"),
+    [
+        ([(0, 0), (1, 200), (5, 260), (20, 400), (30, 512)], (252, 25)),
+        ([(0, 0), (10, 100), (50, 512)], (412, 40)),
+        ([(0, 0), (10, 100), (49, 500), (55, 512)], (412, 45)),
+        ([(0, 512)], None),
+        ([(9, 100), (8, 512)], None),
+        ([(0, 0), (10, 300)], None),
+        ([], None),
+    ],
+    ids=["after a burst", "one late read", "a short rest", "all at once", "a coarse end", "cut short", "no counts"],
+)
+def test_the_stretch_that_counts(samples, stretch):
+    assert last_stretch(samples, 512, 256) == stretch
+
+
+def test_unread_bytes_count_and_a_probe_ends_when_they_arrived():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as source,
+        server.accept()[0] as destination,
+    ):
+        kernel = KernelArrivals(destination, 1000)
+        source.sendall(bytes(1000))
+        destination.recv(1000, socket.MSG_PEEK | socket.MSG_WAITALL)
+        time.sleep(0.5)
+        read_at = time.monotonic_ns()
+        kernel.sample()
+    (_, before), (end, after) = kernel.samples
+    assert (before, after) == (0, 1000) and end < read_at
