@@ -250,7 +250,7 @@ class Causes:
                 path_of((other, way), partner): each
                 for way in range(2)
                 for partner, each in self._beside(nic, (other, way)).items()
-                if partner not in self.named
+                if partner not in self.named and not (each.probes and self._paths.is_excused((other, way), each))
             }
             if slow and not any(each.probes for each in slow.values()):
                 wanted.append((max(map(self._paths.tried_at, slow)), min(slow, key=self._paths.tried_at)))

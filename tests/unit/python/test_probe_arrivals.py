@@ -15,27 +15,34 @@ from theseus_py.agent.peers.arrivals import KernelArrivals, last_stretch
         ([(0, 0), (10, 100), (50, 512)], (412, 40)),
         ([(0, 0), (10, 100), (49, 500), (55, 512)], (412, 45)),
         ([(0, 512)], None),
-        ([(9, 100), (8, 512)], None),
+        ([(9, 100), (9.001, 512)], None),
         ([(0, 0), (10, 300)], None),
         ([], None),
     ],
-    ids=["after a burst", "one late read", "a short rest", "all at once", "a coarse end", "cut short", "no counts"],
+    ids=["after a burst", "one late read", "a short rest", "all at once", "within a tick", "cut short", "no counts"],
 )
 def test_the_stretch_that_counts(samples, stretch):
-    assert last_stretch(samples, 512, 256) == stretch
+    assert last_stretch([(at * 1e9, so_far) for at, so_far in samples], 512, 256) == (
+        stretch and (stretch[0], stretch[1] * 1e9)
+    )
 
 
-def test_unread_bytes_count_and_a_probe_ends_when_they_arrived():
+@pytest.mark.parametrize(
+    ("size", "window", "counts"),
+    [(1000, 500, [0, 1000]), (9000, 2000, [0, 1000]), (9000, 500, [1000])],
+    ids=["the end", "a slow path", "a closed window"],
+)
+def test_unread_bytes_count(size, window, counts):
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as source,
         server.accept()[0] as destination,
     ):
-        kernel = KernelArrivals(destination, 1000)
+        kernel = KernelArrivals(destination, size, window)
         source.sendall(bytes(1000))
         destination.recv(1000, socket.MSG_PEEK | socket.MSG_WAITALL)
         time.sleep(0.5)
         read_at = time.monotonic_ns()
         kernel.sample()
-    (_, before), (end, after) = kernel.samples
-    assert (before, after) == (0, 1000) and end < read_at
+    assert [so_far for _, so_far in kernel.samples] == counts
+    assert (kernel.samples[-1][0] < read_at) == (size == 1000)

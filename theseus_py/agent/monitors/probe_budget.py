@@ -48,7 +48,8 @@ class ProbeBudget:
         self._savings = _Bucket(BURST_SECONDS)
         self._allowance = _Bucket(PROBE_SECONDS)  # what a long search may use of them
         self._search_began = self._searched_at = self._charged_at = -math.inf
-        self._worst, self._marked_at = 1.0, -math.inf  # the mark that has last begun a search; when there last was any
+        self._worst = 1.0  # the mark that has last begun a search
+        self._marked_at = -math.inf  # when there last was one about as low
         self._wanted_at: dict[Nic, float] = {}
         self._running: dict[AnyFlow, tuple[float, bool]] = {}  # when each began, and whether it has a reference
         self._fast_at: dict[tuple[Nic, int | None], float] = {}
@@ -129,7 +130,7 @@ class ProbeBudget:
             self._worst = 1.0
         if worst < _FAR_LOWER * self._worst:
             self._worst, self._search_began = worst, now
-        if worst < 1:
+        if _FAR_LOWER * worst <= self._worst:
             self._marked_at = now
 
     def _follow_search(self, now: float, wanted: Sequence[AnyFlow]) -> None:

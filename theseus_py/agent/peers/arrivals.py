@@ -14,15 +14,20 @@ from collections.abc import Sequence
 __all__ = ["KernelArrivals", "last_stretch"]
 
 _TCP_INFO = struct.Struct("=52xI72xQ")  # tcpi_last_data_recv in ms, and tcpi_bytes_received
-_CLOCK_MONOTONIC_COARSE = 6  # its resolution is the tick in which TCP counts time
-_LEAST_PART = 1 / 8  # of a probe; the time of less is mostly the error of its end
+_CLOCK_MONOTONIC_COARSE = 6
+_TICK_NS = round(1e9 * time.clock_getres(_CLOCK_MONOTONIC_COARSE))  # in which TCP counts time
+_LEAST_TICKS = 4  # the end of a stretch may be two ticks late
+_LEAST_PART = 1 / 8  # of a probe
 
 
 class KernelArrivals:
-    """`samples` has times in ns, each with the bytes that had arrived by then, until these are `size`."""
+    """`samples` has times in ns, each with the bytes that had arrived by then, until these are `size`.
 
-    def __init__(self, connection: socket.socket, size: int) -> None:
-        self._connection, self._size = connection, size
+    So many unread bytes as `window` may stop the sender. The samples before such a stop are dropped.
+    """
+
+    def __init__(self, connection: socket.socket, size: int, window: int) -> None:
+        self._connection, self._size, self._window = connection, size, window
         self.samples: list[tuple[int, int]] = []
         self.sample()
 
@@ -30,11 +35,16 @@ class KernelArrivals:
         if self.samples and self.samples[-1][1] == self._size:
             return
         with contextlib.suppress(OSError, struct.error):  # a sandbox may lack these fields
+            before = time.monotonic_ns()
             info = self._connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            now, (idle_ms, received) = time.monotonic_ns(), _TCP_INFO.unpack(info)
+            idle_ms, received = _TCP_INFO.unpack(info)
+            idle_ns = max(0, idle_ms * 10**6 - _TICK_NS)
             if received >= self._size:
-                now -= max(0, round(idle_ms * 1e6 - time.clock_getres(_CLOCK_MONOTONIC_COARSE) * 1e9))
-            self.samples.append((now, min(received, self._size)))
+                self.samples.append((time.monotonic_ns() - idle_ns, self._size))
+                return
+            if idle_ns and self.samples and received - self.samples[-1][1] >= self._window:
+                self.samples.clear()
+            self.samples.append((before, received))
 
 
 def last_stretch(samples: Sequence[tuple[int, int]], size: int, burst: int) -> tuple[int, int] | None:
@@ -42,8 +52,8 @@ def last_stretch(samples: Sequence[tuple[int, int]], size: int, burst: int) -> t
     if not samples or samples[-1][1] < size:
         return None
     end = samples[-1][0]
-    early = [(at, so_far) for at, so_far in samples if size - so_far >= _LEAST_PART * size and at < end]
+    early = [(at, so_far) for at, so_far in samples if size - so_far >= _LEAST_PART * size]
     if not early:
         return None
     begin, before = next((each for each in early if each[1] >= burst), early[-1])
-    return size - before, end - begin
+    return (size - before, end - begin) if end - begin >= _LEAST_TICKS * _TICK_NS else None

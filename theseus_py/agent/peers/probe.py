@@ -406,7 +406,7 @@ class Prober:
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BYTES)
         head = await asyncio.wait_for(end.reader.readexactly(_BUDGET.size), PROBE_SECONDS + _MOST_EXTRA_SECONDS)
         seconds = min(_BUDGET.unpack(head)[0] / 1e3, PROBE_SECONDS)
-        arrivals, kernel = [(time.monotonic_ns(), 0)], KernelArrivals(raw, PROBE_BYTES)
+        arrivals, kernel = [(time.monotonic_ns(), 0)], KernelArrivals(raw, PROBE_BYTES, _SOCKET_BYTES)
         meter = _Meter(lambda: self._traffic(raw.getsockname()[0]), 1)
         with contextlib.suppress(TimeoutError, asyncio.TimeoutError):
             await asyncio.wait_for(_collect(end.reader, arrivals, kernel), seconds)
