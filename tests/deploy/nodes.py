@@ -61,10 +61,16 @@ class Nodes:
     def until(self, true, what):
         deadline = time.monotonic() + 150
         while not (found := true()):
-            logs = [*(each.log for each in self.started[:8] + self.started[8:][-1:]), *self.folder.glob("*.out")]
-            assert time.monotonic() < deadline, "\n".join([what, *(log.read_text()[-2000:] for log in logs)])
+            assert time.monotonic() < deadline, "\n".join([what, *self._excerpts()])
             time.sleep(0.5)
         return found
+
+    def _excerpts(self):
+        """Theseus's messages come first, since a job's own output soon pushes them out of its log's end."""
+        logs = [*self.folder.glob("*.out"), *(each.log for each in self.started[:8] + self.started[8:][-1:])]
+        texts = [log.read_text(errors="replace") for log in logs]
+        messages = [line for text in texts for line in text.splitlines() if "theseus: " in line]
+        return messages[-20:] + [text[-2000:] for text in texts]
 
 
 def with_capabilities(names):

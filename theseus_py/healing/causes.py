@@ -29,7 +29,9 @@ _ALIKE = 1 / 3  # NICs behind one bottleneck get at least this part of each othe
 _NOISE = 0.02  # of a NIC's speed, in any measurement
 _SAME = 0.85  # measurements of one bottleneck reach this part of the best one
 _STALL_SECONDS = 2.5  # a flow that has not been slow again for this long had only stalled
-_LEAST_SHARE = 0.11  # of a full NIC, which the best of several probes gets beside one flow of the job
+# By the number of probes: the part of a full NIC that the best gets beside one flow of the job. With two hosts, the
+# higher one covers every NIC that failover avoids.
+_LEAST_SHARES = {2: 0.11, 5: 0.25}
 
 
 class Cause(NamedTuple):
@@ -362,11 +364,12 @@ class Causes:
         """Counts the paths on which an end was the bottleneck. It has the same speed on all of those."""
         measured = [each.speeds[way] for each in readings if each.crowded or each.measured_at > -math.inf]
         least = _SAME * max(measured, default=0.0) - _NOISE
-        share = _LEAST_SHARE / max(1, len(self._ids) - 1)
-        return sum(
-            (each.is_firm or (each.crowded > 1 and each.best < share)) and each.speeds[way] >= least
-            for each in readings
-        )
+        return sum((each.is_firm or self._is_below_its_share(each)) and each.speeds[way] >= least for each in readings)
+
+    def _is_below_its_share(self, reading: Reading) -> bool:
+        """Whether a path's probes have all got less than a busy NIC would leave them."""
+        best = reading.best * max(1, len(self._ids) - 1)
+        return any(reading.crowded >= probes and best < share for probes, share in _LEAST_SHARES.items())
 
     def _is_shared_by_siblings(self, end: End, slow: Mapping[Nic, Reading]) -> bool:
         """Whether the ranks find all other NICs of the host as slow with one of these hosts, as behind a trunk."""

@@ -348,6 +348,9 @@ class Monitor:
             return False  # its probes do get through, in their turn
         if any(self._slow_partners(rival) > self._slow_partners(nic) == 1 for rival in suspicion.rivals):
             return False  # its partner has been slow with another NIC too
+        rivals, lately = (self._nics[rival] for rival in suspicion.rivals), now - self.settings.confirm_timeout
+        if not suspicion.stands_out and any(its.stood_out_at > max(its.healthy_at, lately) for its in rivals):
+            return False  # the probe that would clear it may be waiting behind a slow one of that rival
         is_unbroken = now - self._nics[nic].suspected_since >= self.settings.confirm_timeout
         if len(self._seen.rivals.get(nic, ())) > 2 or not (suspicion.is_credible or is_unbroken):
             return False
@@ -366,6 +369,9 @@ class Monitor:
             # One direction decides. Outgoing is better: its load is known even if the probe cannot connect.
             suspicion.way = min(suspicion.way, *self._seen.ways[nic])
             suspicion.rivals |= self._seen.rivals.get(nic, frozenset()) - {nic}
+            suspicion.lone_signs += nic in self._seen.suspects
+            if suspicion.stands_out:
+                self._nics[nic].stood_out_at = now
             suspicion.is_contested |= nic not in self.marked and self._causes.is_whole_host(nic, left, self.marked)
         elif nic not in self._suspicions:
             return None

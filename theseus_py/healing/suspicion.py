@@ -20,6 +20,7 @@ _FAR_FASTER = 3.0  # a probe that alone gets this multiple of the suspected heal
 # On a busy machine, about one probe in ten of a healthy NIC is slow. One probe therefore confirms only a suspicion that
 # has held in this fraction of its windows. Any other needs two.
 _LASTING = 0.5
+_OFTEN_ALONE = 0.25  # of its signs; a slow NIC of a ring is alone in about half, and a short stall gives few
 # Beside a job's bursts, a probe gets only part of what a NIC has to spare (measured: 0.58 to 0.78).
 _BUSY = 0.25
 _CROWDED_PART = 0.45
@@ -41,6 +42,7 @@ class Suspicion:
     way: int = 1
     windows: int = 0  # since it began
     signs: int = 0  # the windows that renewed it
+    lone_signs: int = 0  # those in which no rival explained the flows as well
     idle: int = 0  # the other windows in which the job sent nothing
     is_verified: bool = False  # other traffic to the flows' destinations does not explain them
     is_capped: bool = False  # a probe was too slow to fill the NIC, so only the flows can tell
@@ -79,6 +81,10 @@ class Suspicion:
         """Behind deep queues, a healthy NIC stalls now and then. So rare signs count only with a probe's support."""
         is_supported = bool(self._probed[self.way]) and not self.is_capped
         return is_supported or self.signs >= _LASTING * (self.windows - self.idle)
+
+    @property
+    def stands_out(self) -> bool:
+        return self.lone_signs >= _OFTEN_ALONE * self.signs
 
     @property
     def wants_probe(self) -> bool:

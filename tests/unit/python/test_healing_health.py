@@ -528,6 +528,18 @@ def test_without_a_probe_only_a_nic_that_stalls_in_most_of_its_traffic_is_marked
     assert list(bench.degraded()) == [(1, 1)]
 
 
+def test_a_partner_is_not_marked_while_its_probe_waits_behind_that_of_the_slow_nic() -> None:
+    bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, probing=True))
+    slow, waiting = Observation(0.25 * CAPACITY, 1.0), Observation(CAPACITY, 0.1)
+    tie = ring(1.0) | dict.fromkeys(ring(1.0, range(1)), waiting) | {Flow(1, 2, 0): slow}
+    bench.run(0.5, tie | {Flow(2, 3, 0): slow})
+    for seconds, probes in ((0.8, {Flow(2, 3, 0): Probe(0.05, 0.45, 0.9)}), (1.6, {Flow(1, 0, 0): Probe(1.0)})):
+        bench.run(seconds, tie)
+        bench.monitor.step(bench.now, tie, probes)
+    bench.run(5.0, tie | {Flow(2, 3, 0): slow})
+    assert {nic for change in bench.changes for nic in change.changed} == {(2, 0)}
+
+
 @pytest.mark.parametrize("health", [1.0, 0.5])
 def test_without_a_probe_a_short_stall_does_not_set_a_slow_nics_health(health) -> None:
     bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, health={(1, 1): health}, probing=True))

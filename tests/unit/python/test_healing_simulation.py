@@ -142,6 +142,13 @@ def test_a_second_slow_nic_is_named_beside_a_lasting_fault(rate: float, first: F
     assert job.run(15.0, lambda: (0, 1) in job.named), job.story("the slow NIC is not named")
 
 
+@pytest.mark.parametrize("left", [0.115, 0.14])
+def test_a_nic_is_named_although_the_job_fills_its_only_other_partner(left: float) -> None:
+    job = Job(Shape(2, 2, True, False, False, True), 12.5e6, seed=1)
+    warm_up(job)
+    check_lone_fault(job, Fault("nic", (1, 1), left))
+
+
 class StarvedJob(Job):
     """Once it has a fault, its ranks are late on the first NIC of host 1 too, which probes do not notice."""
 
