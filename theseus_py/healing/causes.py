@@ -29,8 +29,8 @@ _ALIKE = 1 / 3  # NICs behind one bottleneck get at least this part of each othe
 _NOISE = 0.02  # of a NIC's speed, in any measurement
 _SAME = 0.85  # measurements of one bottleneck reach this part of the best one
 _STALL_SECONDS = 2.5  # a flow that has not been slow again for this long had only stalled
-# By the number of probes: the part of a full NIC that the best gets beside one flow of the job. With two hosts, the
-# higher one covers every NIC that failover avoids.
+# By the number of probes: the least share of a full NIC that the best probe gets beside one flow of the job. With two
+# hosts, 0.25 covers every NIC that failover avoids.
 _LEAST_SHARES = {2: 0.11, 5: 0.25}
 
 

@@ -187,8 +187,11 @@ class Evidence:
             self._asked = {nic: at + 1 for nic, at in self._asked.items()}
         self._guide(marked, self.guidance.epoch)
 
-    def find_outlier(self, at: float, named: Collection[Nic]) -> dict[Nic, float]:
-        """Follows `add`, with a time that includes pauses. Returns the speed of a NIC that flows prove faulty."""
+    def find_outlier(self, at: float, named: Collection[Nic], limited: Collection[Nic]) -> dict[Nic, float]:
+        """Follows `add`, with a time that includes pauses. Returns the speed of a NIC that flows prove faulty.
+
+        Plans load the `limited` NICs less because of slow paths, which skews the flows as marks without a name do.
+        """
         self.outlier.questions = []
         if self._shortest is None or (self.capacity.is_given and not self._paths.are_too_fast):
             return {}
@@ -196,7 +199,8 @@ class Evidence:
         nics = fast_senders(sent, self._limits.spans[0][0], self.capacity)
         if len(nics) and upper_quartile(sent[0, nics] / sent[2, nics]) < SLOWER * self.capacity.usual:
             nics = nics[:0]  # most are slow, so none explains all
-        marks = ([host * rails + rail for host, rail in each] for each in (named, self._marked.keys() - named))
+        unnamed = {*self._marked, *limited}.difference(named)
+        marks = ([host * rails + rail for host, rail in each] for each in (named, unnamed))
         found = self.outlier.take(at, self._shortest, nics, *marks)
         if self.outlier.questions:
             self._guide(self._marked, self.guidance.epoch)

@@ -255,7 +255,7 @@ class Monitor:
 
     def _find_outliers(self, at: float) -> dict[Nic, float]:
         """A host's other NICs are no reference if the network slows them too."""
-        found = self._seen.find_outlier(at, self.named)
+        found = self._seen.find_outlier(at, self.named, self._slow_paths.limits)
         return {nic: left for nic, left in found.items() if not self._slow_paths.ends_beside(nic)}
 
     def _awaits_traffic(self) -> bool:

@@ -61,7 +61,7 @@ class NicState:
     recovery_backoff: float = 0.0
     suspected: int = 0  # windows in a row
     suspected_since: float = math.inf
-    stood_out_at: float = -math.inf  # as in Suspicion, which a probe may end although the NIC is slow
+    stood_out_at: float = -math.inf  # when its suspicion last stood out; a probe may wrongly end that suspicion
     avoided_since: float = math.inf  # by failover, so flows give little evidence
     avoided_at: float = -math.inf
     steadily_avoided_since: float = math.inf  # with no gap worth mentioning

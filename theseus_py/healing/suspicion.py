@@ -20,7 +20,7 @@ _FAR_FASTER = 3.0  # a probe that alone gets this multiple of the suspected heal
 # On a busy machine, about one probe in ten of a healthy NIC is slow. One probe therefore confirms only a suspicion that
 # has held in this fraction of its windows. Any other needs two.
 _LASTING = 0.5
-_OFTEN_ALONE = 0.25  # of its signs; a slow NIC of a ring is alone in about half, and a short stall gives few
+_OFTEN_ALONE = 0.25  # of its signs; a slow NIC of a ring is alone in about half
 # Beside a job's bursts, a probe gets only part of what a NIC has to spare (measured: 0.58 to 0.78).
 _BUSY = 0.25
 _CROWDED_PART = 0.45
