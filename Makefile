@@ -176,9 +176,9 @@ format: $(VENV)/.dev  ## rewrite the sources in the house style
 	@$(BIN)/ruff check --quiet --fix-only . ; $(BIN)/ruff format --quiet .
 	@files=$$($(CPP_FILES)); [ -z "$$files" ] || $(BIN)/clang-format -i $$files
 
-tidy: $(VENV)/.dev gtest  ## run clang-tidy over the C++ files that are new since the first release
+tidy: $(VENV)/.dev gtest  ## run clang-tidy over the C++ files that are new since the first release (ALL=1: with the static analyzer)
 	@$(BIN)/cmake -S . -B $(BUILD)/tidy -DTHESEUS_UNITY=OFF -DPython_EXECUTABLE=$(CURDIR)/$(BIN)/python >/dev/null
-	@$(BIN)/python .ci/tidy.py $(BUILD)/tidy
+	@$(BIN)/python .ci/tidy.py $(BUILD)/tidy $(if $(ALL),--analyzer)
 
 build: $(VENV)/.tools  ## build the libraries and the Python extensions into the packages
 	@mkdir -p $(BUILD)

@@ -1,6 +1,7 @@
 """clang-tidy over the C++ files that are new since the first release; moved files do not count. Any finding fails.
 
-Usage: tidy.py BUILD_FOLDER, which holds the compile_commands.json of a build without unity. A clean unit is
+Usage: tidy.py BUILD_FOLDER [--analyzer]. The folder holds the compile_commands.json of a build without unity.
+--analyzer adds the checks of Clang's static analyzer, which take longer than all others together. A clean unit is
 remembered in the user's cache, by the contents of all that decides the result.
 """
 
@@ -124,7 +125,7 @@ def key_of(unit: Path, compiler: list[str], options: list[str], checked: set[Pat
     return hashlib.sha256(text.replace(str(ROOT), "").encode()).hexdigest()
 
 
-def main(build: Path) -> int:
+def main(build: Path, analyzes: bool) -> int:
     """Check every unit, as many at once as there are cores."""
     files = new_files()
     entries = json.loads((build / "compile_commands.json").read_text())
@@ -146,12 +147,13 @@ def main(build: Path) -> int:
     CLEAN_UNITS.mkdir(parents=True, exist_ok=True)
 
     def check(unit: Path) -> bool:
-        options = ["-p", str(folder)]
+        options = [] if unit in WITH_TORCH else ["-p", str(folder)]
         # The static analyzer would spend nine tenths of the time on the branches of GoogleTest's macros.
-        if unit.is_relative_to(ROOT / "tests") or unit.read_text().startswith(f'#include "{ROOT}/tests/'):
+        is_test = unit.is_relative_to(ROOT / "tests") or unit.read_text().startswith(f'#include "{ROOT}/tests/')
+        if is_test or not analyzes:
             options.append("--checks=-clang-analyzer-*")
         if unit in WITH_TORCH:
-            options = ["--", *adapter.options(Path(sysconfig.get_path("include")))]
+            options += ["--", *adapter.options(Path(sysconfig.get_path("include")))]
         key = key_of(unit, compilers[unit], [*tidy, *options], set(files))
         if key and (CLEAN_UNITS / key).exists():
             return True
@@ -170,4 +172,4 @@ def main(build: Path) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1])))
+    sys.exit(main(Path(sys.argv[1]), "--analyzer" in sys.argv[2:]))
