@@ -49,9 +49,9 @@ if(THESEUS_WERROR)
 endif()
 
 if(THESEUS_SANITIZE)
-  # The first finding ends a test. -Og keeps the stacks true and the build short; -UNDEBUG has the assertions checked as well.
+  # The first finding ends a test. -O1 keeps the stacks true and the build short; -UNDEBUG has the assertions checked as well.
   add_compile_options(
-    -fsanitize=${THESEUS_SANITIZE} -fno-sanitize-recover=all -fno-omit-frame-pointer -g1 -Og -UNDEBUG)
+    -fsanitize=${THESEUS_SANITIZE} -fno-sanitize-recover=all -fno-omit-frame-pointer -g1 -O1 -UNDEBUG)
   add_link_options(-fsanitize=${THESEUS_SANITIZE})
   if(THESEUS_SANITIZE MATCHES "undefined")
     # A third of the time to compile, for what AddressSanitizer finds as well.
