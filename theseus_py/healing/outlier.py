@@ -21,6 +21,7 @@ from theseus_py.healing.capacity import upper_quartile
 _SLOW = 0.7  # of the other NICs' speed
 _WORTH_A_QUESTION = 0.6  # all hosts are told of each, so the noise among thousands of NICs must raise none
 _ALIKE = 0.6  # two measurements of one fault reach this part of each other
+_SYMMETRIC = 0.75  # the same for its two directions, in the median of the votes, which has less noise
 _LOADED = 0.8  # of a typical NIC's busy time; one with less may only have small messages
 _TOO_FAST_TO_AVOID = 0.4  # twice the speed below which failover avoids a path
 _NEAR_HOSTS = 16  # on each side, which are likely to share a NIC's switch
@@ -50,10 +51,16 @@ class _Votes:
     at: float
     first_window: int
     speeds: deque[float] = field(default_factory=lambda: deque(maxlen=_KEPT_VOTES))
+    ratios: deque[float] = field(default_factory=lambda: deque(maxlen=_KEPT_VOTES))  # sending over receiving
     lead: int = 0  # over the spans whose slow flows had another pattern
 
     def agree(self, nic: int, speed: float) -> bool:
         return nic == self.nic and _ALIKE < speed / statistics.median(self.speeds) < 1 / _ALIKE
+
+    @property
+    def is_convincing(self) -> bool:
+        """Directions of unequal speed have two faults, which may as well be those of the NIC's partners in a ring."""
+        return self.lead > 1 and _SYMMETRIC < statistics.median(self.ratios) < 1 / _SYMMETRIC
 
 
 class Outlier:
@@ -85,8 +92,8 @@ class Outlier:
             nic for nic in candidates if span.whole[nic] and not self._is_among_suspects(nic, span, unnamed)
         )
         for nic in watched:
-            if self._has_two_slow_partners(nic, span, named) and (speed := self._lone_speed(nic, span, named)):
-                return self._vote(at, span.window, nic, speed)
+            if self._has_two_slow_partners(nic, span, named) and (both := self._lone_speeds(nic, span, named)):
+                return self._vote(at, span.window, nic, *both)
         if watched and self._votes:
             self._votes.lead -= 1
         return {}
@@ -94,7 +101,7 @@ class Outlier:
     def leading(self, at: float) -> set[Nic]:
         """Returns the NIC with most votes, once the first is old enough. They do not show that it is still slow."""
         votes = self._votes
-        if votes and votes.lead > 1 and votes.since + _LASTING_SECONDS <= at < votes.at + _RECENT_SECONDS:
+        if votes and votes.is_convincing and votes.since + _LASTING_SECONDS <= at < votes.at + _RECENT_SECONDS:
             return {divmod(votes.nic, self._rails)}
         return set()
 
@@ -119,8 +126,8 @@ class Outlier:
             return bool(hosts)
         return bool(span.whole[list(sources)].all()) and hosts.isdisjoint(flows.dst[flows.src == nic] // self._rails)
 
-    def _lone_speed(self, nic: int, span: Span, named: Sequence[int]) -> float:
-        """Returns a NIC's speed if that is alike in both directions, and no NIC nearby is slow; otherwise 0."""
+    def _lone_speeds(self, nic: int, span: Span, named: Sequence[int]) -> tuple[float, float] | None:
+        """Returns a NIC's speeds of sending and receiving, if they are alike and no NIC nearby is slow."""
         flows, host = span.flows, nic // self._rails
 
         def totals_of(ends: Indices, rows: NDArray[np.bool_]) -> Vector:
@@ -130,34 +137,36 @@ class Outlier:
         rest = span.sent.copy()
         rest[:2] -= totals_of(flows.src, np.isin(flows.dst, [nic, *named]))[:2]
         rest[1, list(named)] = 0
-        least, most = sorted(self._speeds(np.column_stack((rest[:, nic], received[:, nic]))).tolist())
+        sending, receiving = self._speeds(np.column_stack((rest[:, nic], received[:, nic]))).tolist()
+        least, most = sorted((sending, receiving))
         if rest[1, nic] < BUSY * self._busy or not _ALIKE * most < least <= most < _SLOW:
-            return 0.0
+            return None
         if (flows.goodput[flows.dst == nic] > most / _ALIKE * self._typical[1]).any():
-            return 0.0  # one flow alone is faster, so the other partners are slow
+            return None  # one flow alone is faster, so the other partners are slow
         if most > _TOO_FAST_TO_AVOID and (flows.avoided & (flows.dst == nic) & ~np.isin(flows.src, named)).any():
-            return 0.0  # that path has another fault
+            return None  # that path has another fault
         hosts = np.unique((host + np.arange(-_NEAR_HOSTS, _NEAR_HOSTS + 1)) % self._hosts)
         near = (hosts[:, None] * self._rails + np.arange(self._rails)).ravel()
         near = near[(near != nic) & (rest[1, near] > 1e-3 * self._busy)]
         speeds = self._speeds(rest[:, near])
         siblings = speeds[near // self._rails == host]
         if not len(siblings) or most > _SLOW * np.median(siblings):
-            return 0.0  # its ranks may be slow
+            return None  # its ranks may be slow
         own = near[near // self._rails == host]
         if named and rest[0, nic] / rest[1, nic] > _SLOW * np.median(rest[0, own] / rest[1, own]):
-            return 0.0  # it may only have fewer flows, since plans leave out the named NIC
+            return None  # it may only have fewer flows, since plans leave out the named NIC
         is_alone = (speeds[rest[1, near] >= BUSY * self._busy] > (most + _SLOW) / 2).all()
-        return float(least + most) / 2 if is_alone else 0.0
+        return (sending, receiving) if is_alone else None
 
-    def _vote(self, at: float, window: int, nic: int, speed: float) -> dict[Nic, float]:
-        votes = self._votes
+    def _vote(self, at: float, window: int, nic: int, sending: float, receiving: float) -> dict[Nic, float]:
+        votes, speed = self._votes, (sending + receiving) / 2
         if votes and votes.lead > 0 and not votes.agree(nic, speed):
             votes.lead -= 1
             return {}
         if not votes or 2 * votes.lead < -_MOST_LEAD or at > votes.at + _KEPT_SECONDS or not votes.agree(nic, speed):
             votes = self._votes = _Votes(nic, at, at, window)
         votes.speeds.append(speed)
+        votes.ratios.append(sending / receiving)
         votes.at, votes.lead = at, min(votes.lead + 1, _MOST_LEAD)
         is_repeated = window - votes.first_window >= self._apart
         return dict.fromkeys(self.leading(at), statistics.median(votes.speeds)) if is_repeated else {}

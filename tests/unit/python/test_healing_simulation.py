@@ -23,7 +23,7 @@ ONCE_FAILED = (
     *(37, 63, 306, 397, 1065, 1079, 1139, 2016, 2028, 2034, 2091, 2125, 5033, 5147, 5260, 5557, 5689, 5773),
     *(7027, 8004, 8014, 8022, 9076, 9127, 9263, 9289, 9310, 31017, 31029, 31173, 31257, 40020, 41001, 41116),
     *(50058, 50119, 50409, 50570, 50641, 50767, 50787, 50875, 51062, 51171, 51193, 51571, 51639, 51647, 51841, 51852),
-    *(52054, 52173, 52609, 53857, 53963, 54427, 54486, 54523, 70090, 100873),
+    *(52054, 52173, 52609, 53857, 53963, 54427, 54486, 54523, 70090, 100873, 101334),
 )
 RATES = (5e6, 25e6, 125e6, 3e9, 50e9)  # bytes per second: 40 Mbit/s to 400 Gbit/s
 
@@ -140,6 +140,14 @@ def test_a_second_slow_nic_is_named_beside_a_lasting_fault(rate: float, first: F
     job.run(15.0)
     job.set_faults([first, Fault("nic", (0, 1), 0.3)])
     assert job.run(15.0, lambda: (0, 1) in job.named), job.story("the slow NIC is not named")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_nic_between_two_unequally_slow_partners_in_a_ring_is_not_named(seed):
+    job = Job(Shape(3, 3, True, False, False, True), 50e9, seed, window=0.08)
+    warm_up(job)
+    job.set_faults([Fault("nic", (2, 1), 0.5, (0,)), Fault("nic", (1, 1), 0.3, (1,))])
+    assert not job.run(10.0, lambda: (0, 1) in job.named)
 
 
 @pytest.mark.parametrize("left", [0.115, 0.14])
