@@ -38,6 +38,7 @@ class Plan:
     settings: dict[str, str]
     cut_host: int | None  # loses all its NICs for good in the end
     faults: list[Fault] = field(repr=False)
+    cut_is_one_way: bool = False  # the host receives nothing, but a trickle still leaves it
 
 
 def draw_faults(draw: random.Random, hosts: int, nics: int) -> list[Fault]:
@@ -81,7 +82,8 @@ def draw_plan(seed: int) -> Plan:
     if cut_host is not None:
         settings["THESEUS_HEARTBEAT_TIMEOUT"] = "10"  # the default, but unless it is set, PyTorch's groups wait
     sub_groups = draw.random() < 0.5
-    return Plan(hosts, nics, ranks_per_host, own_nics, sub_groups, settings, cut_host, draw_faults(draw, hosts, nics))
+    faults = draw_faults(draw, hosts, nics)
+    return Plan(hosts, nics, ranks_per_host, own_nics, sub_groups, settings, cut_host, faults, draw.random() < 0.5)
 
 
 def seeds(text: str) -> range:

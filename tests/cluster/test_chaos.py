@@ -23,10 +23,10 @@ class Bed(Testbed):
     def address(self, host: int, nic: int) -> str:
         return self.shape.address(host, nic)
 
-    def silence(self, host: int) -> None:
+    def silence(self, host: int, is_one_way: bool) -> None:
         """A NIC at 0 still passes 1 KB a second. A job can go on over that for minutes, and rightly does not fail."""
         own = ", ".join(self.address(host, nic) for nic in range(self.shape.nics))
-        for each in range(self.shape.hosts):
+        for each in [host] if is_one_way else range(self.shape.hosts):
             packets = 'iifname "eth*"' if each == host else f"ip saddr {{ {own} }}"
             chain = f"chain input {{ type filter hook input priority 0; {packets} drop; }}"
             assert self.start(each, ["nft", f"table inet silence {{ {chain}; }}"]).wait(WAIT_LIMIT) == 0

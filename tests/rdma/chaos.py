@@ -38,7 +38,7 @@ class Network:
         if after not in (0, before):
             self.bed.cap(host, nic, after)
 
-    def silence(self, host: int) -> None:
+    def silence(self, host: int, is_one_way: bool) -> None:
         """A link at 0 passes nothing already."""
 
     def reset(self, host: int, which: str) -> None:
