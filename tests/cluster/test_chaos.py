@@ -27,9 +27,11 @@ class Bed(Testbed):
         """A NIC at 0 still passes 1 KB a second. A job can go on over that for minutes, and rightly does not fail."""
         own = ", ".join(self.address(host, nic) for nic in range(self.shape.nics))
         for each in [host] if is_one_way else range(self.shape.hosts):
-            packets = 'iifname "eth*"' if each == host else f"ip saddr {{ {own} }}"
-            chain = f"chain input {{ type filter hook input priority 0; {packets} drop; }}"
-            assert self.start(each, ["nft", f"table inet silence {{ {chain}; }}"]).wait(WAIT_LIMIT) == 0
+            self.drop(each, 'iifname "eth*"' if each == host else f"ip saddr {{ {own} }}")
+
+    def drop(self, host: int, packets: str) -> None:
+        chain = f"chain input {{ type filter hook input priority 0; {packets} drop; }}"
+        assert self.start(host, ["nft", f"table inet silence {{ {chain}; }}"]).wait(WAIT_LIMIT) == 0
 
     def reset(self, host: int, which: str) -> None:
         with open(os.devnull, "w") as quiet:
@@ -178,3 +180,40 @@ def test_a_lost_message_fails_its_group_while_its_sender_waits_elsewhere(tmp_pat
         job.wait(WAIT_LIMIT)
     errors = [line for line in said if line.startswith("error")]
     assert ["rank 1 has had no path to rank 0" in line for line in errors] == [True] * 2, said
+
+
+RING = """
+import time
+import numpy as np
+import theseus_py
+
+try:
+    with theseus_py.Communicator.from_env() as communicator:
+        rank, data = communicator.rank, np.ones(1)
+        communicator.send(data, (rank + 1) % 3)
+        communicator.recv(data, (rank - 1) % 3)
+        print("ready", flush=True)
+        communicator.recv(data, (rank - 1) % 3)
+except RuntimeError as error:
+    print("error", error, flush=True)
+time.sleep(120)
+"""
+
+
+@pytest.mark.skipif(shutil.which("nft") is None, reason="nft is missing: run make test-services")
+def test_a_rank_that_loses_rank_0_first_tells_its_peer_why_it_closes() -> None:
+    said: list[tuple[int, str]] = []
+    settings = {"THESEUS_AGENT": "off", "THESEUS_HEARTBEAT_TIMEOUT": "5", "NCCL_SOCKET_IFNAME": "eth"}
+    with Bed(hosts=3, nics=1) as bed:
+        job = bed.launch([sys.executable, "-c", RING], environment=settings, on_line=lambda *line: said.append(line))
+        while sum(line == "ready" for _, line in said) < 3 and job.running():
+            job.pump(0.1)
+        bed.drop(0, f"ip saddr {bed.address(1, 0)}")
+        bed.drop(1, f"ip saddr {bed.address(0, 0)}")
+        time.sleep(3.5)  # rank 2 will still be waiting for rank 0 when rank 1 gives up
+        bed.silence(0, is_one_way=False)
+        while not (errors := [line for rank, line in said if rank == 2 and line.startswith("error")]):
+            assert job.running(), said
+            job.pump(0.1)
+        job.kill()
+    assert "rank 0" in errors[0] and "THESEUS_HEARTBEAT_TIMEOUT" in errors[0], said

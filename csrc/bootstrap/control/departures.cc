@@ -71,7 +71,10 @@ std::optional<Departures::Entry> Departures::first_abnormal() const {
 
 // While no rank has left, the hub is there and reports every departure.
 void Departures::probe(int rank) const {
-  if (count() == 0) return;
+  if (count() > 0) probe_broken(rank);
+}
+
+void Departures::probe_broken(int rank) const {
   const std::lock_guard lock(mutex_);
   const auto index = static_cast<size_t>(rank);
   if (prober_ && index < order_of_rank_.size() && order_of_rank_[index] == kPresent) prober_(rank);

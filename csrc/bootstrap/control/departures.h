@@ -64,6 +64,8 @@ class Departures {
 
   // Asks for the rank to be monitored directly (ranks/peer_monitor.h), as the hub may be gone. Cheap to repeat.
   void probe(int rank) const;
+  // The same while no rank has left, for one whose connection has failed for good: it may be unable to tell the hub.
+  void probe_broken(int rank) const;
   void set_prober(std::function<void(int)> prober);
 
   // For a failure that is found between calls. Others may wait for this rank's messages while it makes no call.

@@ -14,7 +14,7 @@ constexpr uint64_t kLateConnectionNs = 300'000'000;
 bool RailDepartures::explains_failure(int peer) {
   if (departures_ == nullptr) return false;
   if (has_left(peer)) return true;
-  departures_->probe(peer);
+  departures_->probe_broken(peer);
   const uint64_t now = context_.now();
   const uint64_t since = broken_since_ns_.try_emplace(peer, now).first->second;
   return static_cast<double>(now - since) < kDepartureNoticeSeconds * 1e9;
