@@ -98,6 +98,13 @@ def test_a_cancelled_job_leaves_a_report_that_names_its_slow_nic(slurm):
     # With two NICs, failover is as fast as a plan, so the judge may keep either.
     avoided = rf"traffic (now avoids|is steered away from) NIC {nic} of host host1"
     nodes.until(lambda: re.search(avoided, slurm.output(job)), "the job does not avoid the NIC")
+    before, steps = nodes.bed.bytes()[1], slurm.output(job).count("iter ")
+
+    def nic_is_relieved():
+        healthy, slow = (now.sent - then.sent for now, then in zip(nodes.bed.bytes()[1], before, strict=True))
+        return slurm.output(job).count("iter ") >= steps + 3 and slow < healthy / 2
+
+    nodes.until(nic_is_relieved, "the NIC keeps its share of the bytes")
     slurm.run("scancel", job)
     assert slurm.final_state(job) == "CANCELLED"
     summary = slurm.output(job).partition("CANCELLED")[2]
