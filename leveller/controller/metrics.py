@@ -5,10 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 
-from prometheus_client import CollectorRegistry, start_http_server
+from prometheus_client import CollectorRegistry
 from prometheus_client.core import GaugeMetricFamily, Metric
 
 from leveller.controller.server import ControllerServer
+from theseus_common.metrics_server import MetricsServer
 
 __all__ = ["publish"]
 
@@ -56,4 +57,4 @@ def publish(server: ControllerServer, port: int, address: str = "127.0.0.1") -> 
     """Serves the metrics over HTTP on a separate thread. Raises OSError if the port is in use."""
     registry = CollectorRegistry()
     registry.register(_Collector(server))
-    start_http_server(port, address, registry)
+    MetricsServer(registry, address, port)

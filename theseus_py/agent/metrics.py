@@ -9,10 +9,11 @@ from collections.abc import Callable, Iterable
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, TypeVar, get_args, get_type_hints
 
-from prometheus_client import CollectorRegistry, start_http_server
+from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from theseus_common.metrics_server import MetricsServer
 from theseus_py.record import Event
 
 if TYPE_CHECKING:
@@ -213,7 +214,7 @@ async def serve(agent: Agent, address: str, port: int) -> None:
     registry.register(_Collector(agent, asyncio.get_running_loop()))
     while True:
         try:
-            server, thread = start_http_server(port, addr=address, registry=registry)
+            server = MetricsServer(registry, address, port)
             break
         except (OSError, UnicodeError) as error:
             warning = f"job '{agent.job}' serves no metrics at {address}:{port} (THESEUS_METRICS_PORT): {error}"
@@ -225,6 +226,4 @@ async def serve(agent: Agent, address: str, port: int) -> None:
     try:
         await asyncio.Event().wait()
     finally:
-        server.shutdown()
-        server.server_close()
-        thread.join()
+        server.close()
