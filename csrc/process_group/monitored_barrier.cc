@@ -28,7 +28,7 @@ class Barrier {
       if (was_interrupted()) return status;
       if (status.ok()) continue;
       missing += (missing.empty() ? "" : ", ") + std::to_string(rank);
-      if (status.code() != Code::Timeout) causes += "; " + status.message();
+      if (status.code() != Code::Timeout) causes += "; " + with_gloo_phrase(status);
     }
     auto verdict = std::make_shared<std::string>();
     if (!missing.empty()) {
@@ -54,7 +54,7 @@ class Barrier {
     if (status.ok() && verdict->front() == '\0') return {};
     const std::string cause = status.ok()                      ? "rank 0 reports: " + std::string(verdict->c_str())
                               : status.code() == Code::Timeout ? "rank 0 did not answer in time"
-                                                               : status.message();
+                                                               : with_gloo_phrase(status);
     return Status::remote("Rank " + std::to_string(messenger_.rank()) +
                           " successfully reached monitoredBarrier, but received errors while waiting for send/recv "
                           "from rank 0. Please check rank 0 logs for faulty rank. Cause: " +

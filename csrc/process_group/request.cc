@@ -2,15 +2,37 @@
 
 #include <algorithm>
 #include <chrono>
+#include <string_view>
 
 #include "base/os/interrupt.h"
 
 namespace theseus::pg {
 
+// A failure that another rank has seen arrives as text alone, so its kind is read from the text.
+std::string with_gloo_phrase(const Status& status) {
+  const std::string& message = status.message();
+  const auto says = [&](std::initializer_list<std::string_view> phrases) {
+    return status.code() == Code::RemoteError &&
+           std::ranges::any_of(phrases, [&](std::string_view each) { return message.find(each) != std::string::npos; });
+  };
+  // A monitored barrier has gloo's wording already.
+  if (says({"monitoredBarrier"})) return message;
+  if (status.code() == Code::Timeout || says({"no sign of life", "no path", "no end after", "timed out"})) {
+    return message + " (in gloo's words: Timed out waiting; Operation timed out)";
+  }
+  // Worker loops end cleanly on this phrase, so only the ways in which a rank leaves get it.
+  if (says({"destroyed its communicator", "finalized its communicator", "aborted its communicator",
+            "has left the communicator", "exited with status", "ended abruptly",
+            "has ended:", "was interrupted in a call", "ran into its timeout", "closed its connection"})) {
+    return message + " (in gloo's words: Connection closed by peer)";
+  }
+  return message;
+}
+
 Error failure_of(const char* call_name, const Status& status) {
   if (status.ok()) return {};
   const char* timeout = status.code() == Code::Timeout ? "the call ran into its timeout or the group's: " : "";
-  return {Error::Kind::Backend, std::string(call_name) + ": " + timeout + status.message()};
+  return {Error::Kind::Backend, std::string(call_name) + ": " + timeout + with_gloo_phrase(status)};
 }
 
 Request::Request(const char* name, Call& call, Job job, std::shared_ptr<Callbacks> callbacks)

@@ -10,6 +10,8 @@ namespace theseus::pg {
 
 // The error of a call that was accepted and has failed; none for success.
 Error failure_of(const char* call_name, const Status& status);
+// The message, with the phrase by which programs recognise such a failure on gloo, which has no error types.
+std::string with_gloo_phrase(const Status& status);
 
 class Request : public std::enable_shared_from_this<Request> {
  public:

@@ -1,4 +1,4 @@
-"""examples/09_torchft with a tiny model: a replica dies and comes back under a slow NIC, and the record says so."""
+"""torchft's own tests, and examples/09_torchft with a tiny model: a replica dies and comes back under a slow NIC."""
 
 import subprocess
 import sys
@@ -23,3 +23,15 @@ def test_all_replicas_end_with_equal_weights(tmp_path, monkeypatch):
     assert done.returncode == 0, done.stdout + done.stderr
     assert "all 4 replicas have equal weights" in done.stdout and "replicas 3 loss" in done.stdout
     assert (tmp_path / "report.html").exists()
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.exhaustive
+def test_the_process_group_tests_of_torchft_pass_in_place_of_gloo(tmp_path, monkeypatch):
+    pytest.importorskip("torchft", reason="torchft is missing: pip install '.[torchft]'")
+    monkeypatch.delenv("THESEUS_AGENT")
+    monkeypatch.setenv("THESEUS_REPLACE_GLOO", "1")
+    command = [sys.executable, "-m", "unittest", "torchft.process_group_test"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "go through Theseus" in done.stderr and "stay on gloo" not in done.stderr

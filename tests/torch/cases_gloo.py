@@ -68,6 +68,15 @@ def case_groups_keep_the_name_and_run_on_theseus():
         assert model.module.weight.grad.tolist() == [[dist.get_world_size() - 1] * 2]
 
 
+def case_a_replaced_backend_has_the_public_members_of_gloo():
+    backend = dist.new_group()._get_backend(CPU)
+    assert type(backend.create_device(interface="lo")) is type(ProcessGroupGloo.create_device(interface="lo"))
+    if COMPILED:
+        assert isinstance(backend, ProcessGroupGloo)
+        assert {name for name in dir(ProcessGroupGloo) if name[0] != "_"} <= set(dir(type(backend)))
+        assert not isinstance(dist.new_group(backend="theseus")._get_backend(CPU), ProcessGroupGloo)
+
+
 def case_the_constructor_is_replaced_in_all_its_forms():
     options = ProcessGroupGloo._Options()
     options._timeout = timedelta(seconds=50)

@@ -104,6 +104,66 @@ print(failure_of(lambda: dist.ProcessGroupGloo(store, rank, size, timedelta(seco
     assert "within 1 s (all ranks need THESEUS_REPLACE_GLOO=1)" in out
 
 
+CLOSED, TIMED_OUT = "Connection closed by peer", "Timed out waiting"
+
+
+@pytest.mark.parametrize(
+    ("peer", "call", "phrase"),
+    [
+        ("os._exit(0)", "dist.broadcast(data, 1)", CLOSED),
+        ("os._exit(0)", "dist.monitored_barrier()", CLOSED),
+        ("dist.destroy_process_group()", "dist.recv(data, 1)", CLOSED),
+        ("pass", "dist.all_reduce(data, async_op=True).wait(soon)", "Operation timed out"),
+        ("pass", "dist.group.WORLD.allreduce([data], dist.ReduceOp.SUM, soon).wait()", TIMED_OUT),
+        ("pass", "dist.monitored_barrier(timeout=soon)", "failed to pass monitoredBarrier"),
+    ],
+)
+def test_errors_have_the_phrases_of_gloo(run_ranks, peer, call, phrase):
+    program = f"""
+join("gloo")
+data, soon = torch.ones(1), timedelta(seconds=0.2)
+if rank == 1:
+    store.wait(["joined"])
+    {peer}
+    store.wait(["failed"])
+else:
+    store.set("joined", "")
+    print(failure_of(lambda: {call}), flush=True)
+    store.set("failed", "")
+os._exit(0)
+"""
+    (_, out, errors), _ = run_ranks(program, 2, THESEUS_REPLACE_GLOO="1")
+    assert phrase in out and (CLOSED in out) == (phrase == CLOSED), out + errors
+
+
+def test_a_frozen_rank_is_a_timeout_and_no_closed_connection(run_ranks):
+    program = """
+join()
+if rank == 1:
+    store.set("pid", str(os.getpid()))
+    store.wait(["joined"])
+    os.kill(os.getpid(), signal.SIGSTOP)
+store.set("joined", "")
+print(failure_of(dist.barrier))
+os.kill(int(store.get("pid")), signal.SIGKILL)
+"""
+    (_, out, _), _ = run_ranks(program, 2, THESEUS_HEARTBEAT_TIMEOUT="2")
+    assert "no sign of life" in out and TIMED_OUT in out and CLOSED not in out, out
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize("replaces", "01")
+def test_a_join_times_out_as_on_gloo(run_ranks, rank, replaces):
+    program = """
+try:
+    dist.ProcessGroupGloo(dist.TCPStore("127.0.0.1", 0, is_master=True), rank, size, timedelta(seconds=0.3))
+except dist.DistStoreError as error:
+    print(error)
+"""
+    [(_, out, errors)] = run_ranks(program, 2, [rank], THESEUS_REPLACE_GLOO=replaces)
+    assert "wait timeout after 300ms" in out and ("THESEUS_REPLACE_GLOO" in out) == (replaces == "1"), out + errors
+
+
 @pytest.mark.slow
 def test_a_join_names_who_is_missing_and_leaves_nothing_stale(run_ranks):
     """One store serves all attempts, as it does when torchrun restarts a job."""

@@ -176,6 +176,14 @@ def gloo_options(given: Any) -> tuple[timedelta, bool]:
             return given._timeout, True
 
 
+@functools.cache
+def add_gloo_statics(adapter: type) -> None:
+    """Give an adapter's class the static members of ProcessGroupGloo, which programs also reach through a backend."""
+    for name in ("create_device", "create_default_device", "Device", "_Options"):
+        if member := getattr(getattr(dist, "ProcessGroupGloo", None), name, None):
+            setattr(adapter, name, staticmethod(member))
+
+
 def group_around(backend: Any, store: Any) -> Any:
     """Return a ProcessGroup of CPU tensors for one of our adapters, outside torch's global state."""
     if isinstance(backend, dist.ProcessGroup):

@@ -95,5 +95,7 @@ def create(
     if adapter is None:
         from theseus_py.torch.backend import ProcessGroupTheseus
 
+        compat.add_gloo_statics(ProcessGroupTheseus)
         return ProcessGroupTheseus(store, rank, size, name=name, label=label, group=group, handle=handle)
+    compat.add_gloo_statics(adapter.BackendTheseus)
     return (subclass or adapter.BackendTheseus)(group.capsule(), label, list(global_ranks or range(size)), handle)

@@ -60,7 +60,7 @@ def _check_agreement(store: Any, rank: int, size: int, timeout: float, name: str
         for other in range(1, size):
             store.set(f"{prefix}{other}", choice)
         return
-    hint = "all ranks need THESEUS_REPLACE_GLOO=1"
+    hint = rendezvous.ALL_MUST_REPLACE
     first = rendezvous.take_from_rank_0(store, f"{prefix}{rank}", rendezvous.join_limit(timeout), hint).decode()
     if first != choice:
         raise RuntimeError(
@@ -214,8 +214,7 @@ def _stand_in() -> type:
     adapter: Any = factory.compiled_adapter()
 
     class BackendInPlaceOfGloo(adapter.BackendTheseus):  # type: ignore[misc]
-        # For isinstance(), by which torch and frameworks choose their code. C++ casts see the true type.
-        __class__ = property(lambda _: dist.ProcessGroupGloo)
+        """Also keeps what is needed to make a real gloo for other devices."""
 
     def backend_for(device: torch.device, backend: Any, needs_gloo: bool) -> Any:
         if type(backend) is not BackendInPlaceOfGloo:

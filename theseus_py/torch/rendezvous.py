@@ -21,10 +21,11 @@ from typing import Any
 import torch.distributed as dist
 
 from theseus_py import _core, settings
-from theseus_py.errors import TheseusError
+from theseus_py.errors import TheseusError, Timeout
 from theseus_py.torch.notices import say
 from theseus_py.torch.signals import deferring_signals
 
+ALL_MUST_REPLACE = "all ranks need THESEUS_REPLACE_GLOO=1"
 _TICKETS = "theseus/tickets"
 _ID, _ERROR = b"id:", b"error:"
 _GLOO_PREFIXES = ("GLOO_", "TORCH_GLOO_")
@@ -33,6 +34,10 @@ _NO_SUCH_METHOD = re.compile("pure virtual function|not implemented|unimplemente
 _FOREVER = 1e9  # seconds
 # Rank 0 may still be answering for a group that a rank of this process has already joined and destroyed.
 _used_ids: set[tuple[bytes, int]] = set()
+
+
+class JoinTimeout(dist.DistBackendError, dist.DistStoreError):
+    """A rank has not come. gloo waits for its ranks in the store, so programs expect the store's error."""
 
 
 @deferring_signals
@@ -48,7 +53,8 @@ def join(
     except RuntimeError as error:
         # The ranks that have not come may have ended with that failure.
         if failure := _core.remote_failure_of_groups():
-            raise dist.DistBackendError(f"{error}; another group has failed before: {failure}") from error
+            kind = JoinTimeout if isinstance(error, JoinTimeout) else dist.DistBackendError
+            raise kind(f"{error}; another group has failed before: {failure}") from error
         raise
 
 
@@ -71,6 +77,10 @@ def _join(store: Any, rank: int, size: int, timeout: float, name: str, label: st
             raise
         with _answering(store, size, _ID + unique_id):
             return _core.ProcessGroup(unique_id, size, 0, *options)
+    except Timeout as error:
+        hint = f"; {ALL_MUST_REPLACE}" if label == "gloo" else ""
+        phrase = f"wait timeout after {limit * 1000:.0f}ms"
+        raise JoinTimeout(f"cannot join the process group: {error}{hint} (in gloo's words: {phrase})") from error
     except TheseusError as error:
         raise dist.DistBackendError(f"cannot join the process group: {error}") from error
 
@@ -129,7 +139,8 @@ def take_from_rank_0(store: Any, key: str, limit: float, hint: str = "") -> byte
         store.wait([key], timedelta(seconds=limit))
         value: bytes = store.get(key)
     except RuntimeError as error:
-        raise dist.DistBackendError(
+        kind = JoinTimeout if isinstance(error, dist.DistStoreError) else dist.DistBackendError
+        raise kind(
             f"cannot join the process group: rank 0 did not come within {limit:g} s{hint and f' ({hint})'}, "
             f"or the store failed: {error}"
         ) from error

@@ -44,6 +44,21 @@ c10::intrusive_ptr<Backend> wrap(const py::capsule& capsule, std::string label, 
                                       std::move(handle));
 }
 
+// For isinstance(), by which torch and frameworks choose their code. C++ casts see the true type. A Python subclass
+// would not do, because torch keeps only the C++ object of a group's backend.
+void report_class_by_label(const py::type& backend_class) {
+  const py::cpp_function class_of([](const py::object& self) -> py::object {
+    const bool is_made =
+        reinterpret_cast<py::detail::instance*>(self.ptr())->get_value_and_holder().holder_constructed();
+    if (!is_made || self.cast<const Backend&>().label() != "gloo") return py::type::of(self);
+    return py::getattr(py::module_::import("torch.distributed"), "ProcessGroupGloo", py::type::of(self));
+  });
+  // Assigning to the attribute would change the metaclass.
+  auto* type = reinterpret_cast<PyTypeObject*>(backend_class.ptr());
+  py::handle(type->tp_dict)["__class__"] = py::module_::import("builtins").attr("property")(class_of);
+  PyType_Modified(type);
+}
+
 }  // namespace
 
 #ifdef C10D_BACKEND_HAS_RECONFIGURE
@@ -95,4 +110,5 @@ PYBIND11_MODULE(theseus_c10d, module) {
       .def("_set_default_timeout", [](Backend& backend, const py::object& timeout) {
         backend.group()->set_timeout(timeout.attr("total_seconds")().cast<double>());
       });
+  report_class_by_label(py::type::of<Backend>());
 }
