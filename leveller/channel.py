@@ -35,6 +35,7 @@ _PROTOCOL = Protocol(
     label=lambda purpose: b"leveller " + purpose + b"\0",
 )
 _HANDSHAKE_SECONDS = 3.0
+_KEEPALIVE = {socket.TCP_KEEPIDLE: 30, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 6}  # 90 s in all
 
 
 def read_secret(path: Path | None) -> bytes:
@@ -89,6 +90,15 @@ def _mark_as_control(writer: asyncio.StreamWriter) -> None:
             raw.setsockopt(level, option, Marking().control << 2)
 
 
+def _keep_alive(writer: asyncio.StreamWriter) -> None:
+    """A connection between agents may be idle for any time, so only probes show that the peer's host is gone."""
+    raw = writer.get_extra_info("socket")
+    with contextlib.suppress(OSError):
+        raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in _KEEPALIVE.items():
+            raw.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
 async def connect(host: str, port: int, secret: bytes) -> Channel:
     """Connects to the controller. Raises OSError, or Refused if the handshake fails."""
     try:
@@ -103,6 +113,7 @@ async def _connect(host: str, port: int, secret: bytes) -> Channel:
     reader, writer = await asyncio.open_connection(host, port, limit=2 * LONGEST)
     try:
         _mark_as_control(writer)
+        _keep_alive(writer)
         handshake = Handshake(_PROTOCOL, secret, reader, writer)
         await handshake.connect()
         return Channel(reader, writer, handshake.key(b"up"), handshake.key(b"down"))
@@ -120,6 +131,7 @@ async def serve(
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(*CONNECTION_ERRORS):
             _mark_as_control(writer)
+            _keep_alive(writer)
             handshake = Handshake(_PROTOCOL, secret, reader, writer)
             with limit.slot():
                 await asyncio.wait_for(handshake.accept(), _HANDSHAKE_SECONDS)

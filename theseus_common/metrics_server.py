@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import socketserver
 import threading
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from prometheus_client import CollectorRegistry, make_wsgi_app
+
+from theseus_common.bounded_server import BoundedServer
 
 
 class _Handler(WSGIRequestHandler):
@@ -22,10 +23,8 @@ class _Handler(WSGIRequestHandler):
         """Scrapes would fill the log."""
 
 
-class MetricsServer(socketserver.ThreadingMixIn, WSGIServer):
+class MetricsServer(BoundedServer, WSGIServer):
     """Serves on a thread from its creation until `close`. Raises OSError or UnicodeError for an unusable address."""
-
-    daemon_threads = True
 
     def __init__(self, registry: CollectorRegistry, address: str, port: int) -> None:
         self.address_family, *_, place = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]

@@ -25,6 +25,7 @@ OnLine = Callable[[str], object]
 # After one rank fails, the others usually fail a little later. Their messages are collected for this long.
 _GRACE_SECONDS = 1.0
 _POLL_SECONDS = 0.05
+_REAP_SECONDS = 10.0  # even SIGKILL does not end a process that hangs in the kernel
 _KEPT_LINES = 20
 _MAX_READS = 64  # per stream and pump(), so that a child that floods its pipe cannot defeat a timeout
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
@@ -205,13 +206,21 @@ class Supervisor:
         if terminate:
             for child in self.children:
                 child.signal(signal.SIGTERM)
-            deadline = time.monotonic() + terminate
-            while self.running() and time.monotonic() < deadline:
-                time.sleep(0.01)  # no callbacks here: one of them may be the reason for stopping
+            self._reap(terminate)
         for child in self.children:
             child.signal(signal.SIGKILL)
-        for child in self.children:
-            child.process.wait()
+        self._reap(_REAP_SECONDS)
+        for number in self.running():
+            print(
+                f"theseus: process {self.children[number].process.pid} was killed but has not exited, and is left "
+                "behind; see dmesg for a driver or a file system that hangs",
+                file=sys.stderr,
+            )
+
+    def _reap(self, seconds: float) -> None:
+        deadline = time.monotonic() + seconds
+        while self.running() and time.monotonic() < deadline:
+            time.sleep(0.01)  # no callbacks here: one of them may be the reason for stopping
 
     def close(self, *, wait: float = 0.0, terminate: float = 0.0) -> None:
         """Stops the children as `stop` does and closes all streams. May be called twice."""

@@ -15,6 +15,16 @@ __all__ = ["ControllerServer"]
 #: How long a round waits for agents. A late agent's previous report is used.
 _ROUND_TIMEOUT = 0.1
 _SHORTEST_ROUND = 0.02
+#: For a hello or a query. A command that watches connects anew for each query.
+_REQUEST_SECONDS = 30.0
+
+
+async def _receive_request(channel: Channel) -> Message:
+    timer = asyncio.get_running_loop().call_later(_REQUEST_SECONDS, channel.drop)
+    try:
+        return await channel.receive()
+    finally:
+        timer.cancel()
 
 
 class ControllerServer:
@@ -100,7 +110,7 @@ class ControllerServer:
             self._serving.discard(serving)
 
     async def _serve_one(self, channel: Channel) -> None:
-        hello = await channel.receive()
+        hello = await _receive_request(channel)
         if not isinstance(hello, Hello) or hello.version != VERSION:
             raise Refused("the first message is not a Hello")
         if not hello.host:
@@ -134,7 +144,7 @@ class ControllerServer:
 
     async def _serve_command(self, channel: Channel) -> None:
         while True:
-            query = await channel.receive()
+            query = await _receive_request(channel)
             if not isinstance(query, Query):
                 raise Refused("unexpected message from a command")
             if query.subject == "status":

@@ -1,5 +1,6 @@
 """The compiled adapter is built once, whoever asks, and a machine that cannot build it is told so."""
 
+import fcntl
 import os
 import shutil
 import subprocess
@@ -58,6 +59,36 @@ def test_a_refusal_is_remembered_until_a_retry(extension, tmp_path):
     assert runs(tmp_path) == 1
     (tmp_path / "broken").unlink()
     assert extension.find_or_build([tmp_path / "cache"], print, retry=True).exists()
+
+
+def test_a_compiler_that_hangs_is_not_remembered(extension, tmp_path, monkeypatch):
+    compiler = tmp_path / "c++"
+    working = compiler.read_text()
+    compiler.write_text(
+        '#!/bin/sh\ncase "$*" in *WITHOUT_RECORDER*) exec sleep 600;; esac\necho flight_recorder.h >&2\nexit 1\n'
+    )
+    with monkeypatch.context() as patch, pytest.raises(Unavailable, match=r"the compiler .* was not done"):
+        patch.setattr(extension_module, "_COMPILE_SECONDS", 0.2)
+        extension.find_or_build([tmp_path / "cache"], print)
+    compiler.write_text(working)
+    assert extension.find_or_build([tmp_path / "cache"], print).exists()
+
+
+def test_a_lock_that_is_never_released_is_named(extension, tmp_path, monkeypatch):
+    monkeypatch.setattr(extension_module, "_COMPILE_SECONDS", 0.01)
+    with (tmp_path / f"{extension.file_name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(Unavailable, match=r"another process still holds .*\.lock"):
+            extension.find_or_build([tmp_path], print)
+
+
+def test_a_checkout_compiles_into_the_cache_before_it_is_installed(extension, tmp_path):
+    shutil.copytree(extension.sources, tmp_path / "package" / "lib" / "c10d")
+    (tmp_path / "setup.py").touch()
+    (tmp_path / "c++").rename(tmp_path / "g++")
+    command = [sys.executable, "-I", "-S", extension_module.__file__, tmp_path / "package", extension.torch]
+    subprocess.run(command, env={"PATH": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path)}, check=True)
+    assert (tmp_path / "theseus" / "torch" / extension.file_name).exists()
 
 
 def test_nothing_is_loaded_from_where_others_can_write(extension, tmp_path):

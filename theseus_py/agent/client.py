@@ -8,6 +8,7 @@ import json
 import os
 import secrets
 import socket
+import struct
 import tempfile
 import time
 from collections.abc import Sequence
@@ -59,7 +60,7 @@ class AgentConnection:
     ) -> None:
         """Connects to an agent's abstract socket and sends HELLO. Empty names accept any agent.
 
-        Raises RemoteError if no agent listens there, or if it belongs to another user or job.
+        Raises RemoteError if no agent answers there, or if it belongs to another user or job.
         """
         self._socket = socket.socket(socket.AF_UNIX)
         self._reader = FrameReader(LONGEST_ANSWER)
@@ -67,12 +68,18 @@ class AgentConnection:
         self._arrived: list[Frame] = []
         self.log: int | None = None
         try:
+            # With settimeout(), a Unix socket would not wait at all for room in a busy agent's backlog.
+            limit = struct.pack("ll", *divmod(round(hello_seconds * 1e6), 1_000_000))
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
             self._socket.connect(name)
             if not peer_is_same_user(self._socket):
                 raise RemoteError("the agent is another user's")
             hello = Packer().u32(VERSION).u32(os.getpid()).u32(role).u64(secrets.randbits(64)).text(job).text(host)
             self._send(Kind.HELLO, hello.take(), flow_page)
             self.refresh(hello_seconds)
+        except (BlockingIOError, Timeout) as error:
+            self.close()
+            raise RemoteError(f"the agent at {name[1:]} does not answer; resume it if it is stopped") from error
         except OSError as error:
             self.close()
             raise RemoteError(f"no agent listens at {name[1:]}: {error.strerror}") from error

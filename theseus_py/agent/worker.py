@@ -26,6 +26,7 @@ __all__ = ["Worker", "WorkerDied", "WorkerError"]
 
 _HEADER = struct.Struct("<I?")  # length; whether the payload is the text of an exception
 _LONGEST_ANSWER = 64 << 20
+_REAP_SECONDS = 0.5  # the agent's event loop stands still meanwhile
 _Request = TypeVar("_Request")
 _Answer = TypeVar("_Answer")
 
@@ -75,7 +76,7 @@ class Worker(Generic[_Request, _Answer]):
             (process, _, writer), self._running = self._running, None
             writer.transport.abort()
             process.kill()
-            process.join()
+            process.join(_REAP_SECONDS)  # multiprocessing reaps a late one when it starts the next
 
     async def _exchange(self, payload: bytes) -> tuple[bool, bytes]:
         if not self.is_alive:

@@ -7,7 +7,6 @@ crashes is a failed check and nothing worse.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import socket
 import time
@@ -17,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from theseus_common.locks import lock_within
 from theseus_py.drop_in import has_driver
 from theseus_py.spawn import Layout, RankFailed, Report, python_command, spawn
 
@@ -25,6 +25,7 @@ __all__ = ["TIME_LIMIT", "CheckError", "Gpu", "Machine", "Verdict", "check", "ch
 # With the survey before it and the time to kill the ranks, a check takes less than a minute.
 TIME_LIMIT = 45.0
 _SURVEY_SECONDS = 10.0
+_LOCK_SECONDS = 300.0  # beyond one check's time, because all ranks of a host take turns, each with a survey
 _WORKER = "theseus_py.check.worker"
 
 
@@ -103,7 +104,7 @@ def check(machine: Machine, time_limit: float = TIME_LIMIT, since: dict[str, tup
 
     If another process has checked them after the `stamps` in `since` were taken, its verdict is returned instead.
     """
-    with _locked(machine):
+    with _locked(machine, time_limit):
         if since is not None and len(stamps(machine).items() - since.items()) == len(machine.gpus):
             now = survey()
             if now is not None and now.is_checked:
@@ -116,7 +117,7 @@ def check_once(announce: Callable[[Machine], None]) -> None:
     machine = survey()
     if machine is None or machine.is_checked:
         return
-    with _locked(machine):
+    with _locked(machine, TIME_LIMIT):
         if all(Path(gpu.path).exists() for gpu in machine.gpus):  # another process may have been first
             machine = survey() or machine
         if not machine.is_checked:
@@ -125,15 +126,18 @@ def check_once(announce: Callable[[Machine], None]) -> None:
 
 
 @contextlib.contextmanager
-def _locked(machine: Machine) -> Iterator[None]:
+def _locked(machine: Machine, time_limit: float) -> Iterator[None]:
     """Two checks on one GPU would disturb each other. Checks of other GPUs, as under srun, need not wait."""
     if not machine.folder:
         raise CheckError("there is no home directory for the verdict: name a folder in THESEUS_CHECK_DIR")
+    seconds = time_limit + _LOCK_SECONDS
     try:
         with contextlib.ExitStack() as locks:
             Path(machine.folder).mkdir(parents=True, exist_ok=True)
             for uuid in sorted(gpu.uuid for gpu in machine.gpus):
-                fcntl.flock(locks.enter_context(Path(machine.folder, f"{uuid}.lock").open("a")), fcntl.LOCK_EX)
+                path = Path(machine.folder, f"{uuid}.lock")
+                if not lock_within(locks.enter_context(path.open("a")), seconds):
+                    raise CheckError(f"another check still holds {path} after {seconds:g} s: end it, and check again")
             yield
     except OSError as error:
         raise CheckError(

@@ -6,13 +6,13 @@ import contextlib
 import ipaddress
 import re
 import socket
-import socketserver
 import threading
 import time
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
+from theseus_common.bounded_server import BoundedServer
 from theseus_py.report.page import page_of
 from theseus_py.report.reader import Reader, Record, newest_record
 from theseus_py.report.summary import Summary
@@ -24,14 +24,11 @@ _SILENT_SECONDS = 180.0  # two of the longest samples
 _REST = 4  # times as long as a page took, so that the browsers of a long job cannot keep a core busy
 
 
-class Server(socketserver.ThreadingTCPServer):
+class Server(BoundedServer):
     """Listens from its creation on; call `serve_forever` in a `with` block. Port 0 takes any free one.
 
     Raises ValueError and OSError if the record cannot be read or the address cannot be used.
     """
-
-    allow_reuse_address = True
-    daemon_threads = True
 
     def __init__(self, file: Path, address: str, port: int, refresh: float) -> None:
         self._reader, self._refresh = Reader(file), refresh
@@ -40,7 +37,7 @@ class Server(socketserver.ThreadingTCPServer):
         self.page()
         try:
             self.address_family, _, _, _, place = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
-            super().__init__(place, _Handler)  # type: ignore[arg-type]
+            super().__init__(place, _Handler)
         except (OSError, UnicodeError) as error:
             reason = getattr(error, "strerror", None) or error
             raise ValueError(f"cannot listen at {address!r}, port {port} (--address, --port): {reason}") from error

@@ -3,13 +3,12 @@
 torch's C++ interface changes with every release, so the adapter (csrc/bindings/c10d) ships as source, and in wheels
 also compiled for some releases. The builds run this file as `extension.py PACKAGE [TORCH ...]`, with the folders of
 those packages; for any other torch the first process group compiles it into a cache. The file therefore imports the
-standard library alone, and not torch either.
+standard library alone, and not torch either. Only the lock of a cache comes from theseus_common.
 """
 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import importlib.util
 import mmap
@@ -28,6 +27,8 @@ from types import ModuleType
 
 _MODULE = "theseus_c10d"
 _OPTIONS = "-std=c++20 -O2 -DNDEBUG -DUSE_DISTRIBUTED -fPIC -fvisibility=hidden"
+# For the compiler, and for another process that runs it. It takes a minute, but many on a busy machine.
+_COMPILE_SECONDS = 1800.0
 
 
 class Unavailable(Exception):
@@ -122,6 +123,8 @@ class Extension:
         raise Unavailable(f"{cause}; set XDG_CACHE_HOME to a folder of your own without noexec")
 
     def _build_in(self, cache: Path, copies: Sequence[Path], announce: Callable[[str], None], retry: bool) -> Path:
+        from theseus_common.locks import lock_within
+
         target = cache / self.file_name
         log = target.with_name(f"{target.name}.log")
         try:
@@ -132,7 +135,11 @@ class Extension:
             if _is_noexec(cache):
                 raise _UnusableCache(f"{cache} is mounted noexec")
             with target.with_name(f"{target.name}.lock").open("w") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX)
+                if not lock_within(lock, _COMPILE_SECONDS):
+                    raise Unavailable(
+                        f"another process still holds {lock.name} after {_COMPILE_SECONDS / 60:g} minutes; "
+                        "end it, and run `python -m theseus_py.torch`"
+                    )
                 if os.access(target, os.R_OK):
                     return target
                 if copies:
@@ -176,7 +183,7 @@ class Extension:
         return [f'-DPYBIND11_{name}="{tag}"' for name, tag in zip(names, tags[1:], strict=True)] if tags else []
 
     def compile(self, target: Path, log: Path) -> None:
-        """Create `target` atomically, or write `log` if compilation fails."""
+        """Create `target` atomically, or write `log` if compilation fails. Raises Unavailable if it does not end."""
         source = str(self.sources / "bindings" / "c10d" / "module.cc")
         # No run path: torch has loaded its libraries before this module is imported.
         libraries = ["-L", str(self.torch / "lib"), "-ltorch_cpu", "-lc10", "-ldl"]
@@ -187,7 +194,9 @@ class Extension:
             # The flight recorder depends on torch's internals far more than the rest does.
             for extra in ([], ["-DTHESEUS_WITHOUT_RECORDER"]):
                 command = [*self.command(), *extra, source, "-shared", "-o", str(partial), *libraries]
-                done = subprocess.run(command, capture_output=True, env=environment, check=False)
+                done = subprocess.run(
+                    command, capture_output=True, env=environment, check=False, timeout=_COMPILE_SECONDS
+                )
                 if done.returncode == 0:
                     log.unlink(missing_ok=True)
                     return True
@@ -196,7 +205,14 @@ class Extension:
                     break
             return False
 
-        _publish(target, run)
+        try:
+            _publish(target, run)
+        except subprocess.TimeoutExpired as error:
+            log.unlink(missing_ok=True)  # the first attempt's log would keep later jobs from trying
+            raise Unavailable(
+                f"the compiler ({error.cmd[0]}) was not done after {_COMPILE_SECONDS / 60:g} minutes; "
+                "run `python -m theseus_py.torch` when the machine is less busy"
+            ) from None
 
     def build_into_package(self, caches: Sequence[Path] = ()) -> Path:
         """Compile beside the sources, for all users, and delete what was compiled from other sources.
@@ -296,4 +312,5 @@ def _main(package: Path, *torches: Path) -> None:
 
 
 if __name__ == "__main__":
+    sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # theseus_common is not installed yet
     _main(*map(Path, sys.argv[1:]))

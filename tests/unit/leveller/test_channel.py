@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 from pathlib import Path
 
 import pytest
@@ -160,3 +161,39 @@ def test_an_agent_that_hangs_counts_no_more(monkeypatch: pytest.MonkeyPatch) -> 
         await server.close()
 
     asyncio.run(asyncio.wait_for(main(), 20))
+
+
+@pytest.mark.parametrize("greets", [False, True])
+def test_a_silent_command_is_dropped(greets: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before its hello, or after it."""
+    monkeypatch.setattr(leveller.controller.server, "_REQUEST_SECONDS", 0.05)
+
+    async def main() -> None:
+        server = ControllerServer(ControllerState(LowestRateFirst(2)), SECRET)
+        command = await connect("127.0.0.1", await server.listen("127.0.0.1", 0), SECRET)
+        if greets:
+            command.send(Hello(VERSION))
+        with pytest.raises((asyncio.IncompleteReadError, OSError)):
+            await command.receive()
+        command.close()
+        await server.close()
+
+    asyncio.run(asyncio.wait_for(main(), 20))
+
+
+def test_both_ends_probe_an_idle_connection() -> None:
+    """A host that loses power closes nothing."""
+
+    async def main() -> None:
+        def probes(channel: Channel) -> int:
+            return int(channel._writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
+
+        async def tell(channel: Channel) -> None:
+            channel.send(Ask(probes(channel)))
+
+        async with await serve("127.0.0.1", 0, SECRET, tell) as server:
+            channel = await connect("127.0.0.1", server.sockets[0].getsockname()[1], SECRET)
+            assert probes(channel) and await channel.receive() == Ask(1)
+            channel.close()
+
+    asyncio.run(main())

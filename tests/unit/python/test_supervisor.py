@@ -41,3 +41,14 @@ def test_a_failed_start_leaks_no_descriptor() -> None:
     with contextlib.closing(Supervisor()) as supervisor, pytest.raises(FileNotFoundError):
         supervisor.start(["no-such-program"], capture=["stdout"])
     assert len(os.listdir("/proc/self/fd")) <= len(before)
+
+
+def test_a_child_that_outlives_its_kill_is_named_and_left_behind(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with contextlib.closing(Supervisor()) as supervisor, monkeypatch.context() as patch:
+        child = supervisor.start(["sleep", "600"])
+        patch.setattr("theseus_common.supervisor._REAP_SECONDS", 0.01)
+        patch.setattr(child, "signal", lambda _: None)
+        supervisor.stop()
+        assert f"process {child.process.pid} was killed but has not exited" in capsys.readouterr().err

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from theseus_py.agent.worker import Worker, WorkerDied
+from theseus_py.errors import Timeout
 
 __all__ = ["Verifier", "fault_of"]
+
+_VERIFY_SECONDS = 120.0  # large plans take seconds, but the worker yields its core to the ranks
 
 
 def fault_of(body: bytes, collective: str, root: int) -> str | None:
@@ -43,9 +48,16 @@ class Verifier:
         self._worker = Worker(_verify, niceness=10)
 
     async def fault_of(self, body: bytes, collective: str, root: int) -> str | None:
-        """Runs `fault_of` in the worker. A plan that crashes the worker is rejected, and the worker is restarted."""
+        """Runs `fault_of` in the worker. A plan that crashes the worker is rejected, and the worker is restarted.
+
+        Raises Timeout if the worker is late, which is no fault of the plan.
+        """
         try:
-            return await self._worker.call((body, collective, root))
+            return await asyncio.wait_for(self._worker.call((body, collective, root)), _VERIFY_SECONDS)
+        except asyncio.TimeoutError:
+            raise Timeout(
+                f"the plan was not verified within {_VERIFY_SECONDS:g} s; publish it again when this host is less busy"
+            ) from None
         except WorkerDied:
             return "the verifier crashed on this plan"
 
