@@ -57,6 +57,7 @@ MARKED = {
             f"cluster/test_{name}.py::*"
             for name in ("cables", "chaos", "finetune", "leaf_spine", "leveller", "network", "probe", "torchft")
         ),
+        "cluster/test_lifetimes.py::*heals*",
         "*::Preemption.WorksBehindAVirtualNic",
         "*::GpuHosts.FailOverFromASlowRail",
         "training/*",

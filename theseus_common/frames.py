@@ -95,6 +95,10 @@ class Unpacker:
         except UnicodeDecodeError:
             raise BadFrame("a text field is not valid UTF-8") from None
 
+    @property
+    def at_end(self) -> bool:
+        return len(self._rest) == 0
+
     def end(self) -> None:
-        if len(self._rest) > 0:
+        if not self.at_end:
             raise BadFrame("the payload has trailing bytes")

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from theseus_py.dtypes import RedOp as RedOp
     from theseus_py.errors import TheseusError as TheseusError
     from theseus_py.progress import step as step
+    from theseus_py.settings import options as options
 
 __version__ = "0.1.0"
 
@@ -62,6 +63,7 @@ _WHERE = {
     "empty": "buffers",
     "group": "communicator",
     "init_all": "communicator",
+    "options": "settings",
     "replace_nccl": "drop_in",
     "step": "progress",
 }
@@ -81,6 +83,7 @@ __all__ = [
     "empty",
     "group",
     "init_all",
+    "options",
     "replace_nccl",
     "step",
 ]

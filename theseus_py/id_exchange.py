@@ -24,7 +24,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from theseus_py import _core
+from theseus_py import _core, settings
 from theseus_py.errors import InvalidArgument, InvalidUsage, RemoteError, SystemError_, TheseusError, Timeout, from_code
 
 __all__ = ["Exchange", "ask", "serve"]
@@ -211,6 +211,8 @@ class _Server:
         self._selector = selectors.DefaultSelector()
         self._unidentified: dict[socket.socket, bytes] = {}  # greeting and the request so far; oldest first
         self._ranks: dict[int, tuple[socket.socket, bytes]] = {}  # connection and transcript
+        self._vacated: set[int] = set()
+        self._changed_at = 0.0  # when a rank last came or went
         self._deadline = exchange.deadline
         self._note = ""  # a possible reason why ranks are missing
 
@@ -262,6 +264,13 @@ class _Server:
         self._deadline = min(self._deadline, deadline)
         while len(self._ranks) + 1 < self._exchange.ranks:
             left = self._deadline - time.monotonic()
+            if len(self._ranks) + len(self._vacated) + 1 == self._exchange.ranks:
+                left = min(left, self._changed_at + settings.seconds("THESEUS_HEARTBEAT_TIMEOUT") - time.monotonic())
+            if left <= 0 and self._vacated:
+                raise RemoteError(
+                    f"rank {min(self._vacated)} ended, or gave up, while it waited for the other ranks, "
+                    "and has not come back"
+                )
             if left <= 0:
                 missing = [rank for rank in range(1, self._exchange.ranks) if rank not in self._ranks]
                 named = f"{missing[:16]}" + (f" and {len(missing) - 16} more" if len(missing) > 16 else "")
@@ -318,8 +327,18 @@ class _Server:
         del self._unidentified[connection]
         self._ranks[rank] = connection, transcript
         self._deadline = min(self._deadline, time.monotonic() + left)
-        self._selector.modify(connection, selectors.EVENT_READ, lambda _: _raise_rank_ended(rank))
+        self._selector.modify(connection, selectors.EVENT_READ, lambda _: self._vacate(rank))
+        self._vacated.discard(rank)
+        self._changed_at = time.monotonic()
         return True
+
+    def _vacate(self, rank: int) -> None:
+        """A new process may take the rank's seat. A running one keeps it, as the second may be another job's."""
+        connection, _ = self._ranks.pop(rank)
+        self._selector.unregister(connection)
+        connection.close()
+        self._vacated.add(rank)
+        self._changed_at = time.monotonic()
 
     def _drop(self, connection: socket.socket) -> None:
         del self._unidentified[connection]
@@ -355,10 +374,6 @@ def _send(connection: socket.socket, data: bytes) -> bool:
 def _send_error(connection: socket.socket, error: TheseusError) -> None:
     text = error.message.encode(errors="replace")[:2048]
     _send(connection, _ANSWER.pack(error.code, len(text), b"") + text)
-
-
-def _raise_rank_ended(rank: int) -> None:
-    raise RemoteError(f"rank {rank} ended, or gave up, while it waited for the other ranks")
 
 
 def _joined_twice(rank: int) -> InvalidUsage:

@@ -197,6 +197,7 @@ def exchange_unique_id(place: Place, create: Callable[[], bytes], timeout: float
     job = place.job if place.job.strip("/") or place.address is not None else f"parent {os.getppid()}"
     if timeout is None:
         timeout = settings.seconds("THESEUS_INIT_TIMEOUT")
+    has_option = "THESEUS_JOIN_SECRET" in _core.setting_options()
     exchange = id_exchange.Exchange(
         job=f"{place.source}|{job}",
         number=count,
@@ -206,6 +207,6 @@ def exchange_unique_id(place: Place, create: Callable[[], bytes], timeout: float
         address=place.address,
         port=place.port or 0,
         deadline=time.monotonic() + timeout,
-        secret=place.secret or _core.join_secret(),
+        secret=place.secret if place.secret and not has_option else _core.join_secret(),
     )
     return id_exchange.serve(exchange, create) if place.rank == 0 else id_exchange.ask(exchange)

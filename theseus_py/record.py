@@ -38,16 +38,17 @@ class Nic(msgspec.Struct, frozen=True, omit_defaults=True):
     speed: float = 0.0
 
 
-class Host(msgspec.Struct, frozen=True):
-    """`name` is unique in the job."""
+class Host(msgspec.Struct, frozen=True, omit_defaults=True):
+    """`name` is unique in the list. A host with a `job` is of that other job, which shares a group with this one."""
 
     name: str
     ranks: int
     nics: tuple[Nic, ...]
+    job: str = ""
 
 
 class Hosts(_Line, frozen=True):
-    """All hosts of the job, whenever they or their NICs have changed."""
+    """All hosts of the job and its partners, whenever they or their NICs have changed."""
 
     hosts: tuple[Host, ...]
 

@@ -1,16 +1,29 @@
 """Reads the settings of the native library (csrc/base/env.def), which also applies the settings files.
 
-The library reads them once, on first use. So code that runs at import looks at os.environ instead: the program may
-still change it.
+Most belong to the process, and are read on first use and at its first communicator. So code that runs at import looks
+at os.environ instead: the program may still change it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from datetime import timedelta
 from pathlib import Path
 
-__all__ = ["environment", "is_default", "record_folder", "requires_gpu", "restore_defaults", "seconds", "setting"]
+from theseus_py.errors import InvalidArgument
+
+__all__ = [
+    "environment",
+    "is_default",
+    "options",
+    "record_folder",
+    "requires_gpu",
+    "restore_defaults",
+    "seconds",
+    "setting",
+]
 
 
 def _rows() -> list[tuple[str, str, str, str, str]]:
@@ -21,6 +34,32 @@ def _rows() -> list[tuple[str, str, str, str, str]]:
 
 def _row(name: str) -> tuple[str, str, str, str, str]:
     return next(row for row in _rows() if row[0] == name)
+
+
+@contextlib.contextmanager
+def options(**values: str | float | timedelta | os.PathLike[str]) -> Iterator[None]:
+    """Override settings for the communicators, unique ids and PyTorch groups that this thread makes in the block.
+
+    A name is that of a communicator's setting, in any letter case, with or without `THESEUS_`, as in
+    `options(deterministic="tree", timeout="30m")`. The values hold for the life of those communicators, and for their
+    children. Raises InvalidArgument for any other name, and for an invalid value.
+    """
+    from theseus_py import _core
+
+    outer = _core.setting_options()
+    given = {}
+    for name, value in values.items():
+        if not isinstance(value, str | int | float | timedelta | os.PathLike):
+            raise InvalidArgument(
+                f"options: {name} is {type(value).__name__}; give a text, a number, a duration or a path"
+            )
+        prefix = "" if name.upper().startswith(("THESEUS_", "NCCL_")) else "THESEUS_"
+        given[prefix + name.upper()] = str(value.total_seconds() if isinstance(value, timedelta) else value)
+    _core.set_setting_options(outer | given)
+    try:
+        yield
+    finally:
+        _core.set_setting_options(outer)
 
 
 def environment() -> dict[str, str]:
@@ -65,9 +104,8 @@ def requires_gpu() -> bool:
 
 
 def seconds(name: str) -> float:
-    """Returns the value of a setting that is a duration. Like the library, it accepts hexadecimal numbers."""
-    text = setting(name)
-    return float.fromhex(text) if "x" in text.lower() else float(text)
+    """Returns the value of a setting that is a duration."""
+    return float(setting(name))
 
 
 def is_default(name: str) -> bool:

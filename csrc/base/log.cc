@@ -14,6 +14,7 @@
 #include <mutex>
 
 #include "base/env.h"
+#include "base/notice.h"
 
 namespace theseus {
 namespace {
@@ -183,7 +184,7 @@ void log_message(LogLevel level, uint32_t subsystem, const char* file, int line,
     text = "\n" + text + (slash != nullptr ? slash + 1 : file) + ":" + std::to_string(line) + " ";
   }
   text += std::string("NCCL ") + word_of(level) + " " + message + "\n";
-  [[maybe_unused]] const ssize_t written = write(output.load(std::memory_order_relaxed), text.data(), text.size());
+  write_line(output.load(std::memory_order_relaxed), text);
 }
 
 void log_format(LogLevel level, uint32_t subsystem, const char* file, int line, const char* format, ...) {

@@ -5,7 +5,7 @@
 #include <pybind11/stl.h>
 
 #include "base/env.h"
-#include "base/env_file.h"
+#include "base/settings/file.h"
 #include "bindings/errors.h"
 #include "bindings/module.h"
 #include "bootstrap/interfaces.h"
@@ -128,7 +128,9 @@ std::string runtime_path() {
 
 void bind_inspect(py::module_& module) {
   module.def("describe_settings", &settings_list);
-  module.def("join_secret", [] { return py::bytes(settings::join_secret()); });
+  module.def("join_secret", [] { return py::bytes(CommSettings::take().join_secret()); });
+  module.def("setting_options", &setting_options);
+  module.def("set_setting_options", [](SettingOptions options) { check(set_setting_options(std::move(options))); });
   module.def("counters", &counters);
   module.def("settings_warnings", &settings_warnings);
   module.def("reload_settings", &reload_settings);
@@ -137,6 +139,7 @@ void bind_inspect(py::module_& module) {
   module.def("host_identity", &host_identity);
   module.def("host_name", &host_name);
   module.def("note_root", &note_root);
+  module.def("interfaces_despite_nccl", &interfaces_despite_nccl);
   module.def("local_rails", &local_rails);
   module.def("explain", &choose_algorithm, py::arg("collective"), py::arg("bytes"), py::arg("ranks"), py::arg("hosts"),
              py::arg("rails"), py::arg("algo") = "", py::arg("gpus") = py::none());

@@ -428,6 +428,21 @@ Result<std::string> nics_of_local_rank(const std::string& lists, const std::stri
   return each[rank % each.size()];
 }
 
+std::string interfaces_despite_nccl() {
+  if (settings::socket_ifname().empty() && settings::socket_family().empty() && settings::comm_id().empty()) return "";
+  const Result<std::vector<Interface>> interfaces = list_interfaces();
+  if (!interfaces.ok()) return "";
+  const Result<std::vector<Nic>> named = choose_interfaces(*interfaces, rules_from_settings(*interfaces));
+  if (named.ok() && (is_routable(named->front()) || !settings::host().empty())) return "";
+  InterfaceRules rules;
+  rules.source = Hints::instance().source();
+  const Result<std::vector<Nic>> nics = choose_interfaces(*interfaces, rules);
+  if (!nics.ok() || (named.ok() && !rules.source.valid())) return "";
+  std::string names;
+  for (const Nic& nic : *nics) names.append(names.empty() ? "" : ",").append(nic.name);
+  return names;
+}
+
 Result<std::vector<Nic>> local_nics(const std::string& gloo_names) {
   auto interfaces = list_interfaces();
   if (!interfaces.ok()) return interfaces.status();
@@ -466,6 +481,7 @@ Result<std::vector<Address>> control_addresses(const std::string& gloo_names) {
   const bool as_gloo = !gloo_names.empty() && (settings::nics().empty() || settings::socket_ifname().empty());
   auto nics = as_gloo ? resolve_gloo_names(*interfaces, gloo_names, settings::socket_family())
                       : choose_interfaces(*interfaces, rules_from_settings(*interfaces));
+  if (!nics.ok() && !gloo_names.empty()) nics = resolve_gloo_names(*interfaces, gloo_names, settings::socket_family());
   if (!nics.ok()) return nics.status();
   if (!is_routable(nics->front()) && !settings::nics().empty()) {
     // No other host can reach that address; the first rail's may do. A bad THESEUS_NICS is reported with the rails.

@@ -71,6 +71,10 @@ Result<std::string> nics_of_local_rank(const std::string& lists, const std::stri
 // is sent to it.
 void note_root(const std::string& host);
 
+// `gloo_names` for a group that replaces gloo, if NCCL's variables leave no interface that can reach the job's root;
+// else empty.
+std::string interfaces_despite_nccl();
+
 // The rails of this process: THESEUS_NICS; else `gloo_names` (GLOO_SOCKET_IFNAME, for a group of the torch backend);
 // for a virtual host (THESEUS_HOST) loopback; else NCCL_SOCKET_IFNAME's choice.
 Result<std::vector<Nic>> local_nics(const std::string& gloo_names = "");

@@ -42,7 +42,7 @@ enum class Purpose : uint32_t {
 // First bytes on every connection between processes. Little-endian, as all of our wire formats.
 struct Hello {
   static constexpr uint32_t kMagic = 0x53454854;  // "THES"
-  static constexpr uint32_t kVersion = 5;
+  static constexpr uint32_t kVersion = 6;
 
   uint32_t magic = kMagic;
   uint32_t version = kVersion;

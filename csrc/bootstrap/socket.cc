@@ -182,6 +182,7 @@ Result<Socket> Socket::open_tcp(const Address& to) {
     return Status::argument("cannot connect to " + to.to_string() + ": no such address");
   auto socket = open_socket(to.family(), "connect to " + to.to_string());
   if (socket.ok()) set_option(socket->fd(), IPPROTO_TCP, TCP_NODELAY, 1);
+  if (socket.ok() && !to.is_loopback()) set_option(socket->fd(), IPPROTO_TCP, TCP_MAXSEG, kSafeSegmentBytes);
   return socket;
 }
 

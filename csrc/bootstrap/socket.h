@@ -12,6 +12,9 @@
 
 namespace theseus {
 
+// Fits the least MTU of IPv6. Control connections keep to it, so they work on a path that drops larger packets.
+inline constexpr int kSafeSegmentBytes = 1220;
+
 class Socket {
  public:
   Socket() = default;

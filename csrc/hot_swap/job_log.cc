@@ -28,9 +28,9 @@ JobLog& JobLog::instance() {
   return per_process([] { return new JobLog; });
 }
 
-bool JobLog::wanted() {
-  if (settings::adapt() != "auto") return settings::adapt() == "on";
-  return settings::tune() == "on" || !settings::job_log().empty() || !agent_command().empty();
+bool JobLog::wanted(const CommSettings& settings) {
+  if (settings.adapt() != "auto") return settings.adapt() == "on";
+  return settings.tune() == "on" || !settings.job_log().empty() || !agent_command().empty();
 }
 
 void JobLog::start() {

@@ -15,6 +15,7 @@
 #include <utility>
 #include <vector>
 
+#include "base/env.h"
 #include "base/shared_log.h"
 #include "bootstrap/event_loop.h"
 #include "context/log.h"
@@ -33,7 +34,7 @@ class JobLog {
  public:
   static JobLog& instance();
   // Whether this process takes part in agreements at all (THESEUS_ADAPT).
-  static bool wanted();
+  static bool wanted(const CommSettings& settings = {});
 
   // Starts reading. Idempotent.
   void start();

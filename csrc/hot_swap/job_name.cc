@@ -1,9 +1,13 @@
 #include "hot_swap/job_name.h"
 
+#include <algorithm>
 #include <mutex>
 #include <tuple>
 
+#include "base/env.h"
+#include "base/notice.h"
 #include "base/os/per_process.h"
+#include "hot_swap/succession.h"
 
 namespace theseus {
 namespace {
@@ -18,6 +22,39 @@ OwnJobName& own_job_name() {
 }
 
 }  // namespace
+
+bool is_given_name(const std::string& name) {
+  const auto is_drawn = [&](const std::string& prefix, size_t digits) {
+    return name.size() == prefix.size() + digits && name.starts_with(prefix) &&
+           name.find_first_not_of("0123456789abcdef", prefix.size()) == std::string::npos;
+  };
+  // The first is as in theseus_py/cli/run.py.
+  return !name.empty() && !is_drawn("job-", 8) && (name == settings::job_id() || !is_drawn("", 32));
+}
+
+void describe_job(Peer& self) {
+  self.job = job_name_of_process().text;
+  self.job_has_begun = !self.job.empty();
+  if (self.job.empty()) self.job = settings::job_id();
+  // The replicas of a reconfigured group are one job, however their launchers have named them.
+  self.job_is_given = is_given_name(self.job) && !has_lineages();
+}
+
+// Ranks that have no communicator yet begin one job, even if each host has named it differently.
+bool links_jobs(std::span<const Peer> peers) {
+  const auto named = std::ranges::find_if(peers, &Peer::job_is_given);
+  if (named == peers.end() || std::ranges::none_of(peers, &Peer::job_has_begun)) return false;
+  return std::ranges::any_of(
+      peers, [&](const Peer& peer) { return peer.job != named->job && (peer.job_is_given || peer.job_has_begun); });
+}
+
+void tell_of_linked_jobs(const std::string& own, const std::string& other) {
+  static std::once_flag told;
+  std::call_once(told, tell_user,
+                 "job '" + own + "' shares a communicator with job '" + other +
+                     "'. Each keeps its own agents, so that communicator has failover, but no healed or tuned "
+                     "schedules; if they are one job, give all ranks the same THESEUS_JOB_ID");
+}
 
 JobName job_name_of_process() {
   const std::lock_guard lock(own_job_name().mutex);

@@ -38,6 +38,11 @@ std::string list_message(const std::string& job, const std::string& list) {
   return WireWriter().number(kList).text(job).text(list).take();
 }
 
+void warn_of_new_name(const std::string& before, const std::string& now) {
+  warn_user("job '" + before + "' shares a communicator with job '" + now +
+            "', and goes on under that name; give all ranks the same THESEUS_JOB_ID");
+}
+
 }  // namespace
 
 std::shared_ptr<Membership> Membership::start(const CommId& communicator, int rank, const std::vector<Peer>& peers,
@@ -47,10 +52,16 @@ std::shared_ptr<Membership> Membership::start(const CommId& communicator, int ra
   std::shared_ptr<Membership> own(new Membership);
   own->loop_ = &(*server)->loop();
   own->rank_ = rank;
-  // All ranks begin with rank 0's name, because `theseus run` generates a different one on each host. Only a process
-  // that has another name from an earlier communicator needs to send a message.
-  own->job_ = peers[0].job.empty() ? communicator.to_string() : peers[0].job;
-  assume_job_name({own->job_, peers[0].job.empty() || settings::job_id().empty(), wall_clock_ns()});
+  // All ranks begin with one name, because `theseus run` generates a different one on each host: the first that the
+  // user has given, else rank 0's. Only a process that has another from an earlier communicator needs to send a
+  // message.
+  const auto named = std::ranges::find_if(peers, &Peer::job_is_given);
+  const std::string& first = named == peers.end() ? peers[0].job : named->job;
+  own->job_ = first.empty() ? communicator.to_string() : first;
+  const auto renamed =
+      std::ranges::find_if(peers, [&](const Peer& each) { return each.job_is_given && each.job != first; });
+  if (renamed - peers.begin() == rank) warn_of_new_name(renamed->job, first);
+  assume_job_name({own->job_, !is_given_name(own->job_), wall_clock_ns()});
   own->neighbours_ = std::move(neighbours);
   own->send_ = std::move(send);
   for (const Peer& peer : peers) own->hosts_.push_back(peer.host);
@@ -101,10 +112,7 @@ void Membership::take_job_name(int from, WireReader& in) {
   if (name.text != heard.text) send(from, name_message(name));
   if (name.text != before) {
     AgentClient::instance().change_job(name.text);
-    if (rank_ == 0 && before == settings::job_id()) {
-      warn_user("job '" + before + "' shares a communicator with job '" + name.text +
-                "', and goes on under that name; give all ranks the same THESEUS_JOB_ID");
-    }
+    if (rank_ == 0 && is_given_name(before)) warn_of_new_name(before, name.text);
   }
   follow_job_name();
 }

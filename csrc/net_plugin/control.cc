@@ -6,6 +6,7 @@
 
 #include "base/env.h"
 #include "net_plugin/unserved.h"
+#include "ranks/known_hosts.h"
 #include "ranks/peer_monitor.h"
 #include "transport/rail_map.h"
 
@@ -36,6 +37,11 @@ std::set<std::string>& introduced_hosts() {
 
 // NCCL does not tell which processes form a job, so without a name the ranks of a host would not share an agent.
 bool has_agent(const Peer& peer) { return peer.adapts && !peer.job.empty(); }
+
+Peer with_present_job(Peer self) {
+  describe_job(self);
+  return self;
+}
 
 }  // namespace
 
@@ -198,7 +204,7 @@ void Control::send_self() {
   WireWriter out;
   out.number(static_cast<uint8_t>(rails_of(rank_).size()));
   for (const int rail : rails_of(rank_)) out.number(static_cast<uint16_t>(rail));
-  session_->send(kPeer, out.raw(encode(process_.self)).take());
+  session_->send(kPeer, out.raw(encode(with_present_job(process_.self))).take());
 }
 
 void Control::meet(Peer other, const std::vector<int>& rails) {
@@ -206,13 +212,17 @@ void Control::meet(Peer other, const std::vector<int>& rails) {
   session_->set_persistent(true);
   {
     const std::lock_guard lock(mutex_);
-    peers_.assign(2, process_.self);
+    peers_.assign(2, with_present_job(process_.self));
     peers_[1 - rank_] = std::move(other);
     rails_[1 - rank_] = rails;
   }
   const Peer& own = peers_[kSender];
   const Peer& receiver = peers_[kReceiver];
   if (rank_ != kSender || own.host == receiver.host || !has_agent(own) || !has_agent(receiver)) return;
+  if (links_jobs(peers_)) {
+    if (!knows_communicators()) tell_of_linked_jobs(own.job, receiver.job);
+    return;
+  }
   if (!settings::job_log().empty() || !introduced_hosts().insert(receiver.host).second) return;
   session_->send(kIntroduce, {});
   introduce_agents();
@@ -221,6 +231,7 @@ void Control::meet(Peer other, const std::vector<int>& rails) {
 void Control::introduce_agents() {
   const auto send = [session = session_](int /*to*/, const std::string& bytes) { session->send(kMember, bytes); };
   membership_ = Membership::start(id_, rank_, peers_, topology_of(peers_), {1 - rank_}, send);
+  connected_hosts_ = ConnectedHosts::of_job(peers_, nullptr);
 }
 
 void Control::end(const std::string& why) {
@@ -229,6 +240,7 @@ void Control::end(const std::string& why) {
   if (listener_) std::exchange(listener_, nullptr)(std::nullopt);
   if (membership_ == nullptr) return;
   std::exchange(membership_, nullptr)->stop();
+  connected_hosts_ = nullptr;
   if (rank_ == kSender) introduced_hosts().erase(peers_[kReceiver].host);
 }
 

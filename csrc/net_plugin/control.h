@@ -17,6 +17,7 @@
 
 #include "bootstrap/control/departures.h"
 #include "bootstrap/frame_session.h"
+#include "hot_swap/connected_hosts.h"
 #include "hot_swap/membership.h"
 #include "net_plugin/process.h"
 
@@ -96,6 +97,7 @@ class Control : public std::enable_shared_from_this<Control> {
   std::vector<Peer> peers_;
   std::shared_ptr<FrameSession> session_;  // null after its end
   std::shared_ptr<Membership> membership_;
+  std::shared_ptr<ConnectedHosts> connected_hosts_;
   Listener listener_;
   std::vector<Frame> unheard_;  // before listen()
   double silent_seconds_ = 0;   // at the last heartbeat

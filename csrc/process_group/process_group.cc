@@ -369,6 +369,7 @@ Result<std::shared_ptr<Group>> join_group(const UniqueId& id, int size, int rank
   options.name = config.name;
   options.host_memory = true;
   options.side_links = true;
+  options.is_torch_group = true;
   options.init_timeout = config.init_timeout;
   options.patience = config.patience;
   options.gloo_names = config.gloo_names;

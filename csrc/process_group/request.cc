@@ -17,7 +17,8 @@ std::string with_gloo_phrase(const Status& status) {
   };
   // A monitored barrier has gloo's wording already.
   if (says({"monitoredBarrier"})) return message;
-  if (status.code() == Code::Timeout || says({"no sign of life", "no path", "no end after", "timed out"})) {
+  if (status.code() == Code::Timeout ||
+      says({"no sign of life", "no path", "no end after", "no agreement after", "timed out"})) {
     return message + " (in gloo's words: Timed out waiting; Operation timed out)";
   }
   // Worker loops end cleanly on this phrase, so only the ways in which a rank leaves get it.

@@ -91,6 +91,7 @@ Status Meeting::run() {
   if (root.ok()) note_root(root->front().ip_string());
   CommConfig config;
   config.host_memory = true;
+  THESEUS_TRY(config.settings.status());
   const Result<Peer> own = describe_self(config);
   if (!own.ok()) return own.status();
   if (root.ok()) offer_to_serve(root->front(), *own);
@@ -134,6 +135,11 @@ Status Meeting::introduce(const CommId& id, int rank, const std::vector<Peer>& p
   EventLoop& loop = (*ProcessServer::get())->loop();
   loop.run([&] {
     if (stopped_) return;
+    if (links_jobs(peers)) {
+      connected_ = ConnectedHosts::of_partners(peers, rank, nullptr);
+      return;
+    }
+    connected_ = ConnectedHosts::of_job(peers, nullptr);
     // A message may come before the membership has started.
     const auto receive = [&loop, weak = weak_from_this()](int from, AgreementLinks::Kind, std::string bytes) {
       loop.post([weak, from, bytes = std::move(bytes)] {
@@ -155,6 +161,7 @@ void Meeting::stop() {
   stopped_ = true;
   if (membership_ != nullptr) std::exchange(membership_, nullptr)->stop();
   links_ = nullptr;
+  connected_ = nullptr;
 }
 
 HostsByRank Meeting::hosts() const {

@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "hot_swap/agreement_links.h"
+#include "hot_swap/connected_hosts.h"
 #include "hot_swap/membership.h"
 #include "profiler/watched.h"
 #include "ranks/known_hosts.h"
@@ -42,6 +43,7 @@ class Meeting : public std::enable_shared_from_this<Meeting> {
   // The watch thread's own.
   std::unique_ptr<AgreementLinks> links_;
   std::shared_ptr<Membership> membership_;
+  std::shared_ptr<ConnectedHosts> connected_;
 };
 
 }  // namespace theseus::profiler

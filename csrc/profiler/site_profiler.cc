@@ -9,8 +9,8 @@
 #include <string>
 
 #include "base/env.h"
-#include "base/env_file.h"
 #include "base/notice.h"
+#include "base/settings/file.h"
 #include "drivers/nccl/launcher_rank.h"
 #include "drivers/nccl/overrides.h"
 #include "drivers/nccl/plugin_library.h"

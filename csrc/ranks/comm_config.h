@@ -5,6 +5,8 @@
 #include <memory>
 #include <string>
 
+#include "base/env.h"
+
 namespace theseus {
 
 // Under THESEUS_DEVICE=auto: when a communicator gets ready for GPU memory (runtime/routing.h).
@@ -38,6 +40,8 @@ struct CommConfig {
   std::string gloo_names = {};  // GLOO_SOCKET_IFNAME, where that applies (bootstrap/interfaces.h)
   // Not empty: it replaces this process's last communicator of the same lineage (hot_swap/succession.h). Not inherited.
   std::string lineage = {};
+  bool is_torch_group = false;
+  CommSettings settings = {};  // filled in when the communicator is made
 };
 
 }  // namespace theseus

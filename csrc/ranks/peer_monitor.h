@@ -1,9 +1,9 @@
-// Monitors the peers that a rank waits for directly, once some rank has left the communicator.
+// Monitors the peers that a rank waits for directly, once some rank has left or a connection has failed.
 //
 // The hub of the control plane ends with rank 0's process, but the remaining ranks must still learn of each other's
 // departures. So a waiting rank connects to the peers that it waits for (Departures::probe). A peer answers with its
 // position, sends heartbeats, and sends its departure when it leaves. No pid is involved, and no connection exists
-// while all ranks are present.
+// while all is well.
 #pragma once
 
 #include <atomic>

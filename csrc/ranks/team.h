@@ -6,7 +6,9 @@
 #include <string>
 #include <vector>
 
+#include "base/env.h"
 #include "base/ids.h"
+#include "ranks/agreed_settings.h"
 #include "ranks/links.h"
 #include "schedule/topology.h"
 #include "transport/peer.h"
@@ -24,6 +26,9 @@ struct Team {
   CommId id;                // the same on all ranks
   std::vector<Peer> peers;  // by rank; empty with one rank
   Topology topology;
+  CommSettings settings;  // this rank's
+  AgreedSettings agreed;
+  bool links_jobs = false;  // see hot_swap/job_name.h
   GpuLibrary library = GpuLibrary::None;
   std::string library_reason;         // continues "because"
   Status gpu_failure;                 // why there is none although the ranks have GPUs in use

@@ -21,12 +21,12 @@ class ChildIds {
     return shrinks_[survivors]++;
   }
 
-  Result<UniqueId> create_grow_id() {
+  Result<UniqueId> create_grow_id(const std::string& secret) {
     const std::lock_guard lock(mutex_);
     if (grow_id_.has_value()) {
       return Status::usage("the last id of this communicator has not been used yet: call ncclCommGrow first");
     }
-    Result<UniqueId> id = create_unique_id();
+    Result<UniqueId> id = create_unique_id(secret);
     if (id.ok()) grow_id_ = *id;
     return id;
   }

@@ -176,7 +176,7 @@ Result<LoadedPlan> Communicator::load_plan(const std::string& file) {
 
 Result<std::vector<std::string>> Communicator::exchange(const std::string& blob) {
   return run_alone(*impl_, "an exchange",
-                   [&] { return impl_->control.exchange(blob, Deadline::after(settings::init_timeout())); });
+                   [&] { return impl_->control.exchange(blob, Deadline::after(config_.settings.init_timeout())); });
 }
 
 bool Communicator::in_progress() const {

@@ -17,7 +17,8 @@ namespace theseus {
 
 struct Communicator::Impl {
   Impl(Communicator& owner, const CommConfig& config) : self(owner), config(config) {
-    state.set_timeout(settings::timeout());
+    team.settings = config.settings;
+    state.set_timeout(config.settings.timeout());
   }
   // Stops what other threads do with the parts, before the first one is destroyed.
   ~Impl() {

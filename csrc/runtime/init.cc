@@ -7,12 +7,14 @@
 
 #include "base/env.h"
 #include "base/log.h"
+#include "base/notice.h"
 #include "base/os/interrupt.h"
 #include "base/os/per_process.h"
 #include "bootstrap/interfaces.h"
 #include "bootstrap/process_server.h"
 #include "bootstrap/rendezvous/rendezvous.h"
 #include "engines/set/describe_self.h"
+#include "hot_swap/job_name.h"
 #include "ranks/joins.h"
 #include "ranks/known_hosts.h"
 #include "ranks/priority/job_level.h"
@@ -96,10 +98,16 @@ class Bootstrap {
     if (team_.ranks > 1) {
       THESEUS_TRY(exchange_peers(unique_id));
       THESEUS_TRY(impl_.control.connect(deadline_, impl_.next_request));
-      if (impl_.engines.follows_buffers()) impl_.memory_kinds.start(*impl_.control.plane(), team_.rank, team_.ranks);
+      if (impl_.engines.follows_buffers())
+        impl_.memory_kinds.start(*impl_.control.plane(), team_.rank, team_.ranks, team_.settings.init_timeout());
     } else {
+      THESEUS_TRY(team_.settings.status());
       team_.id = random_id();
+      // A job of one rank has begun too, and keeps its name when it meets another.
+      if (lineage.empty() && is_given_name(settings::job_id()))
+        assume_job_name({settings::job_id(), false, UINT64_MAX});
     }
+    agree_on_settings();
     THESEUS_TRY(impl_.engines.start(deadline_));
     if (team_.ranks > 1) JobLevelClient::start();
     if (!lineage.empty()) note_successor(lineage, generation_of(team_));
@@ -114,21 +122,27 @@ class Bootstrap {
   bool met() const { return met_; }
 
  private:
+  void agree_on_settings() {
+    std::vector<WantedSettings> wanted;
+    wanted.reserve(team_.peers.size());
+    for (const Peer& peer : team_.peers) wanted.push_back(peer.wanted);
+    if (wanted.empty()) wanted.push_back(wanted_settings(impl_.config));
+    team_.agreed = AgreedSettings::of(wanted, impl_.config.is_torch_group);
+    if (team_.rank == 0) std::ranges::for_each(team_.agreed.warnings, warn_of_setting_once);
+  }
+
   // A rank that cannot describe itself tells the others why.
   Status exchange_peers(const UniqueId& unique_id) {
     if (impl_.config.gloo_names.empty()) note_root_of(unique_id);
-    const Status serving = BufferOwners::instance().serve();
+    const JoinTerms terms{team_.settings.join_secret(), impl_.config.is_torch_group && !team_.is_replaceable};
+    const Status serving = team_.settings.status().ok() ? BufferOwners::instance().serve() : team_.settings.status();
     const Result<Peer> own = serving.ok() ? describe_self(impl_.config) : serving;
     if (!own.ok()) {
-      report_failed_start(unique_id, team_.rank, team_.ranks, own.status(), deadline_);
+      report_failed_start(unique_id, team_.rank, team_.ranks, own.status(), deadline_, terms.secret);
       return own.status();
     }
-    const std::string must_agree =
-        "THESEUS_ALGO=" + settings::algo() + ";THESEUS_SCHEDULING=" + settings::scheduling() +
-        ";THESEUS_FALLBACK=" + settings::fallback() + ";THESEUS_DETERMINISTIC=" + settings::deterministic() +
-        ";THESEUS_TUNE=" + (settings::tune() == "on" ? "1" : "0");
     const Result<RendezvousResult> result =
-        rendezvous(unique_id, team_.rank, team_.ranks, encode(*own), deadline_, must_agree);
+        rendezvous(unique_id, team_.rank, team_.ranks, encode(*own), deadline_, terms);
     if (!result.ok()) return result.status();
     met_ = true;
     team_.id = result->communicator;
@@ -137,6 +151,7 @@ class Bootstrap {
       if (!peer.ok()) return peer.status();
       team_.peers.push_back(std::move(*peer));
     }
+    team_.links_jobs = links_jobs(team_.peers);
     BufferOwners::instance().learn(team_.peers, impl_.config.patience);
     if (own->adapts) note_communicator(team_.peers, team_.rank);
     return {};

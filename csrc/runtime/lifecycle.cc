@@ -193,12 +193,12 @@ bool Communicator::is_live(const void* handle) {
 
 Result<UniqueId> Communicator::create_unique_id() {
   THESEUS_TRY(start_in_forked_child());
-  return theseus::create_unique_id();
+  return theseus::create_unique_id(CommSettings::take().join_secret());
 }
 
 Result<UniqueId> Communicator::create_fresh_unique_id(const std::string& gloo_names) {
   THESEUS_TRY(start_in_forked_child());
-  return theseus::create_fresh_unique_id(gloo_names);
+  return theseus::create_fresh_unique_id(gloo_names, CommSettings::take().join_secret());
 }
 
 Result<Communicator*> Communicator::start_join(std::function<Status(Impl&)> join, const Communicator* parent) {
@@ -233,11 +233,14 @@ Result<Communicator*> Communicator::init(const UniqueId& id, int ranks, int rank
                             " ranks, counted from 0");
   }
   THESEUS_TRY(start_in_forked_child());
-  Result<CommConfig> placed = with_device(config);
+  const CommSettings own = CommSettings::take();
+  Result<CommConfig> placed = own.status().ok() ? with_device(config) : own.status();
   if (!placed.ok()) {
-    if (ranks > 1) report_failed_start(id, rank, ranks, placed.status(), Deadline::after(settings::init_timeout()));
+    if (ranks > 1)
+      report_failed_start(id, rank, ranks, placed.status(), Deadline::after(own.init_timeout()), own.join_secret());
     return placed.status();
   }
+  placed->settings = own;
   // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
   return (new Communicator(ranks, rank, *placed))->start_join([id](Impl& impl) {
     return join(impl, id, join_deadline(impl.config));
@@ -248,12 +251,15 @@ Result<std::vector<Communicator*>> Communicator::init_all(int ranks, const std::
                                                           const CommConfig& common) {
   THESEUS_TRY(check_size(ranks));
   THESEUS_TRY(start_in_forked_child());
+  const CommSettings own = CommSettings::take();
+  THESEUS_TRY(own.status());
   const Result<UniqueId> id = ranks > 1 ? create_fresh_unique_id() : UniqueId{};
   if (!id.ok()) return id.status();
   std::vector<Communicator*> communicators;
   std::vector<Join> joins;
   for (int rank = 0; rank < ranks; ++rank) {
     CommConfig config = common;
+    config.settings = own;
     config.device = config.host_memory ? -1 : devices.empty() ? rank : devices[static_cast<size_t>(rank)];
     if (config.forwards && settings::device() == "host" && cuda::ProgramsGpus::get().in_use()) {
       config.caller_device = config.device;
@@ -276,6 +282,8 @@ Communicator* Communicator::new_child(int ranks, int rank, const CommConfig* con
   own.host_memory = config_.host_memory;
   own.caller_device = config_.caller_device;
   own.lineage.clear();
+  own.is_torch_group = false;
+  own.settings = CommSettings::take(&config_.settings);
   return new Communicator(ranks, rank, own);
 }
 
@@ -352,7 +360,7 @@ Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, con
 
 Result<UniqueId> Communicator::create_grow_id() {
   THESEUS_TRY(impl_->state.stamp().check());
-  return impl_->children.create_grow_id();
+  return impl_->children.create_grow_id(config_.settings.join_secret());
 }
 
 Result<Communicator*> Communicator::grow(int ranks, const UniqueId* id, const CommConfig* config) {

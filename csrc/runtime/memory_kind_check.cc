@@ -21,7 +21,8 @@ MemoryKindCheck::~MemoryKindCheck() {
   if (timer_ != 0) loop_->run([this] { loop_->remove_timer(timer_); });
 }
 
-void MemoryKindCheck::start(ControlPlane& plane, int rank, int ranks) {
+void MemoryKindCheck::start(ControlPlane& plane, int rank, int ranks, double limit_seconds) {
+  limit_seconds_ = limit_seconds;
   plane_ = &plane;
   loop_ = &ProcessServer::get().value()->loop();
   kinds_.emplace(rank, ranks);
@@ -78,7 +79,7 @@ void MemoryKindCheck::tick() {
   if (mismatch.comparisons < kComparisonsBeforeWarning) return;
   // The program may be waiting for its stream or inside NCCL, where no error reaches it.
   if (!std::exchange(has_warned_, true)) warn_user(mismatch.message);
-  if (mismatch.comparisons * kComparisonSeconds > settings::init_timeout()) {
+  if (mismatch.comparisons * kComparisonSeconds > limit_seconds_) {
     plane_->fail(Status::usage(mismatch.message));
   }
 }

@@ -21,7 +21,7 @@ class MemoryKindCheck {
   MemoryKindCheck& operator=(const MemoryKindCheck&) = delete;
 
   // Before any rank's first call. Without it, the other functions do nothing. `plane` outlives this object.
-  void start(ControlPlane& plane, int rank, int ranks);
+  void start(ControlPlane& plane, int rank, int ranks, double limit_seconds);
 
   // The call is about to run. The pointers of an empty one say nothing.
   void add(const CollectiveCall& call) {
@@ -51,7 +51,8 @@ class MemoryKindCheck {
 
   ControlPlane* plane_ = nullptr;
   EventLoop* loop_ = nullptr;
-  std::timed_mutex mutex_;  // guards the members below
+  double limit_seconds_ = 0;  // for which a call may stay unmatched
+  std::timed_mutex mutex_;    // guards the members below
   std::optional<MemoryKinds> kinds_;
   EventLoop::TimerId timer_ = 0;
   bool has_warned_ = false;

@@ -75,6 +75,17 @@ bool Forced::allows(Collective collective, const std::string& algorithm) const {
   return named != list.excludes;
 }
 
+std::vector<std::string> Forced::allowed(Collective collective) const {
+  std::vector<std::string> names;
+  if (collective == Collective::AllToAllV)
+    names = {std::string(name_of(AllToAllAlgorithm::Direct)), std::string(kRelay)};
+  for (const BuiltIn& entry : built_ins()) {
+    if (has_plans(collective) && entry.makes(collective)) names.emplace_back(entry.name);
+  }
+  std::erase_if(names, [&](const std::string& name) { return !allows(collective, name); });
+  return names;
+}
+
 Result<Forced> parse_algo(const std::string& value) {
   Forced forced;
   const std::string text = lowered(value);

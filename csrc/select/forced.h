@@ -29,6 +29,8 @@ struct Forced {
   FixedOrder fixed_order = FixedOrder::None;  // only algorithms that add in this order
 
   bool allows(Collective collective, const std::string& algorithm) const;
+  // The names of those algorithms for the collective that it allows.
+  std::vector<std::string> allowed(Collective collective) const;
 };
 
 // "" allows everything. Fails with InvalidArgument, quoting the word at fault and listing what is known.

@@ -86,6 +86,7 @@ Status TcpConnector::begin() {
   hello_sent_ = 0;
   retry_at_ns_ = std::min(now_ns() + kAttemptNs, give_up_ns_);
   set_option(descriptor, IPPROTO_TCP, TCP_NODELAY, 1);
+  if (segment_bytes_ > 0) set_option(descriptor, IPPROTO_TCP, TCP_MAXSEG, segment_bytes_);
   socket_.set_data_options(buffer_bytes_);
   // That limit would also end a connection whose receiver is stopped.
   if (route_.like_plain_tcp) set_option(descriptor, IPPROTO_TCP, TCP_USER_TIMEOUT, 0);

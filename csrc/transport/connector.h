@@ -19,6 +19,8 @@ class TcpConnector {
   TcpConnector(const Route& route, const Address& local, const Address& remote, const Hello& hello,
                double timeout_seconds, int buffer_bytes);
 
+  // Before the first step; 0: no limit.
+  void limit_segments(int bytes) { segment_bytes_ = bytes; }
   // One step. True once the socket is connected and the hello is sent. RemoteError if the peer cannot be reached in
   // time, SystemError if this machine is at fault; both name the route.
   Result<bool> advance();
@@ -38,6 +40,7 @@ class TcpConnector {
   Socket socket_;
   bool connected_ = false;
   int buffer_bytes_;
+  int segment_bytes_ = 0;
   uint64_t give_up_ns_;
   uint64_t retry_at_ns_ = 0;  // of the next attempt, also if the present one gets no answer
   uint64_t backoff_ns_;

@@ -33,12 +33,24 @@ struct RdmaOffer {
   std::vector<Attachment> ports = {};  // by rail, if `usable`
 };
 
+// The settings of a rank that concern all ranks (ranks/agreed_settings.h).
+struct WantedSettings {
+  std::string algo;
+  std::string algo_variable;  // THESEUS_ALGO or NCCL_ALGO
+  std::string scheduling = "auto";
+  std::string deterministic = "0";
+  uint32_t fallback = 0;  // a bit for each Collective
+  bool tunes = false;
+};
+
 struct Peer {
   std::string host;                     // host_identity(): ranks with the same one share memory
   std::string domain;                   // sharing_domain()
   std::string network;                  // network_identity()
   std::string host_name;                // for messages
   std::string job;                      // the process's job name, or else THESEUS_JOB_ID; may be empty
+  bool job_is_given = false;            // the user has chosen that name, and it is not to merge with another
+  bool job_has_begun = false;           // an earlier communicator has that name
   Id128 process;                        // random, one per process
   int32_t pid = 0;                      // means nothing outside `pid_namespace`
   uint64_t pid_namespace = 0;           // its inode; 0: unknown
@@ -65,6 +77,7 @@ struct Peer {
   int32_t multiprocessors = 0;  // of its GPU
   GpuOffer offer;
   RdmaOffer rdma;
+  WantedSettings wanted;
   bool adapts = false;     // THESEUS_ADAPT; a communicator agrees on contexts where all its ranks do
   bool real_nccl = false;  // THESEUS_NET: if all ranks set it, a multi-host communicator uses the real NCCL
   bool forwards = false;   // CommConfig's

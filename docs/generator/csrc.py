@@ -58,21 +58,22 @@ def literal(text: str) -> str:
 
 _KINDS = {
     "INT": "integer",
-    "DOUBLE": "number",
+    "SECONDS": "duration; seconds",
     "BOOL": "0 or 1",
     "SIZE": "bytes; `K`, `M`, `G` are powers of 1024",
     "RATE": "rate: `200Mbit`, `25MB`; bytes per second",
     "STRING": "text",
+    "PATH": "path",
 }
 
 
 def setting_row(kind: str, arguments: list[str]) -> list[str]:
     """Return a row of the settings' table for one row of env.def."""
     name, aliases, doc = literal(arguments[1]), literal(arguments[2]).split(), literal(arguments[-1])
-    default = "0" if kind == "RATE" else literal(arguments[3]) if kind == "STRING" else arguments[3]
+    default = "0" if kind == "RATE" else literal(arguments[3]) if kind in ("STRING", "PATH") else arguments[3]
     default = {"true": "1", "false": "0"}.get(default, default)
     values = _KINDS[kind]
-    if kind in ("INT", "DOUBLE"):
+    if kind in ("INT", "SECONDS") or (kind == "SIZE" and arguments[4] != "0"):
         values += f", {arguments[4]} to {arguments[5]}"
     others = ", ".join(f"`{alias[1:]}` (inverted)" if alias.startswith("!") else f"`{alias}`" for alias in aliases)
     return [f"`{name}`", others, f"`{default}`" if default else "", values, doc]
@@ -84,13 +85,26 @@ def settings_page() -> str:
     calls = macro_calls(text, r"SETTING_\w+")
     rows = [setting_row(name.removeprefix("SETTING_"), arguments) for name, arguments in calls]
     tools = [[f"`{literal(name)}`", literal(doc)] for _, (name, doc) in macro_calls(text, "TOOL_VARIABLE")]
+    names = {arguments[0]: f"`{literal(arguments[1])}`" for _, arguments in calls}
+    own, strict = (
+        ", ".join(names[row] for _, (row,) in macro_calls(text, kind)) for kind in ("PER_COMMUNICATOR", "STRICT")
+    )
     return page(
         "Settings",
         "csrc/base/env.def",
-        """The library reads each setting once, at first use. It looks in the environment, then in the `NAME=value`
-lines of the file `NCCL_CONF_FILE` (by default `~/.nccl.conf`), then in `/etc/nccl.conf`. It warns about an invalid
-value and uses the default instead. It also warns about an unknown name that starts with `THESEUS_`. Warnings go to
-standard error, or to the log if `NCCL_DEBUG` is set. `theseus env` shows the current values and their sources.
+        f"""The library looks for a setting in the environment, then in the `NAME=value` lines of the file
+`NCCL_CONF_FILE` (by default `~/.nccl.conf`), then in `/etc/nccl.conf`. `theseus env` shows the current values and their
+sources.
+
+Each communicator [takes these settings when it is made](../guides/lifetimes.md#settings-of-a-communicator): {own}.
+All others, and the files, are read for the last time at the first communicator of the process.
+
+No communicator can be made while one of these has an invalid value or a misspelt name: {strict}.
+Any other invalid value gives a warning and the default. An unknown name that starts with `THESEUS_` gives a warning
+too. Warnings appear in the job's output, also if `NCCL_DEBUG_FILE` is set.
+
+A duration is written as `90`, `500ms`, `30m`, `1h30m`, `01:30:00` or `never`, and a size as `65536`, `64K` or
+`1.5 GiB`. A path may start with `~/`. A word for on or off is never taken for a path.
 
 A setting that can be on or off accepts `1`, `on`, `true`, `yes`, `enabled` and `0`, `off`, `false`, `no`, `disabled`,
 `none`, in any letter case; for a numeric setting, off means 0. In a file, a line may start with `export`, a value may

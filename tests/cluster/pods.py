@@ -357,6 +357,8 @@ def torch_follows_gloo() -> None:
     assert run(hosts, torch_body(bool, "10.0.0.1", "theseus"), **other) == []
     # Without any variable, the way to the store counts.
     assert run(hosts, torch_body(bool, "10.0.1.1")) == []
+    for name, value in (("IFNAME", "nosuch0"), ("IFNAME", "lo"), ("FAMILY", "AF_UNIX")):
+        assert run(hosts, torch_body(bool, "10.0.1.1"), **{f"NCCL_SOCKET_{name}": value}) == []
     run(hosts, refused, GLOO_SOCKET_IFNAME="eth")
 
 

@@ -73,6 +73,23 @@ def test_ranks_follow_the_log_through_compactions(tmp_path: Path) -> None:
         assert [each["healing_lost"] for each in job.statuses()] == ["", ""]
 
 
+@pytest.mark.slow
+def test_named_jobs_that_share_a_group_keep_their_agents_even_on_one_host(tmp_path):
+    def members():
+        return sorted((each["job"], len(each["members"])) for each in job.statuses() if each["has_quorum"])
+
+    with contextlib.closing(GroupJob(tmp_path, [0, 1, 1], THESEUS_RECORD_DIR=str(tmp_path))) as job:
+        job.run([2], "import os; os.environ['THESEUS_JOB_ID'] = 'server'; own = theseus_py.init_all(2)")
+        job.communicator("world", [0, 1])
+        job.communicator("weights", [2, 0, 1])
+        job.chosen("weights", [0, 1, 2])
+        eventually(
+            lambda: any('"job":"server"' in each.read_text() for each in tmp_path.glob(f"{job.tag}*.jsonl")),
+            "the record names the partner",
+        )
+        eventually(lambda: members() == [(job.tag, 2), (job.tag, 2), ("server", 1)], "each job has its own agents")
+
+
 def diagnose(job: GroupJob, capsys: pytest.CaptureFixture[str]) -> list[dict[str, Any]]:
     with pytest.raises(SystemExit) as ended:
         main(["diagnose", "--json", "--job", job.tag])

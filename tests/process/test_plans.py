@@ -377,14 +377,3 @@ def test_the_scheduling_setting_changes_no_result(pool: Pool, collective: str) -
         for index, case in enumerate(batch):
             problems = check_outcomes(case, [each[index] for each in outcomes], expected(case, inputs[index], ranks))
             assert not problems, f"{case}, {ranks} ranks: {'; '.join(problems)}"
-
-
-def test_ranks_must_agree_on_the_scheduling() -> None:
-    """As on THESEUS_ALGO: a difference is an error that names the setting, not a hang."""
-
-    def place(rank: int) -> dict[str, str]:
-        return {"THESEUS_SCHEDULING": "hpds" if rank else "per-connection"}
-
-    with Ranks("init_as", 2, place, claims=[[0, 2], [1, 2]]) as ranks:
-        for outcome in ranks.wait_for("outcome"):
-            assert "THESEUS_SCHEDULING" in outcome["message"], outcome

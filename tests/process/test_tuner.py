@@ -105,11 +105,6 @@ def test_a_faulty_file_is_named_and_left_alone(tmp_path: Path) -> None:
     assert file.read_text() == "theseus-tuning 1\nshape AllReduce 8 rnig 5\n"
 
 
-def test_ranks_must_agree_on_the_setting() -> None:
-    with Ranks("tuner_bodies.serve", 2, lambda rank: {"THESEUS_TUNE": str(rank)}) as ranks:
-        assert "THESEUS_TUNE" in str(ranks[1].wait_for("crash"))
-
-
 def test_it_begins_again_when_a_nic_of_the_communicator_changes(tmp_path: Path) -> None:
     log = Log(tmp_path)
     log.append(kind="attribute", name="nic_health", initial=1.0)

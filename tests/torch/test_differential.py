@@ -21,6 +21,26 @@ def test_drawn_programs_agree_with_gloo():
     assert "\n0 steps have a signal" not in done.stdout
 
 
+def compare_life_cycles(count, *options):
+    command = [sys.executable, FOLDER / "compare_life_cycles.py", "--count", str(count), *options]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.stdout.endswith(f"{count} life cycles agree with gloo, 0 differ\n"), done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.sized
+@pytest.mark.timeout(1800)
+def test_drawn_life_cycles_agree_with_gloo():
+    assert ", 0 with a restart" not in compare_life_cycles(sized(500, 12))
+
+
+@pytest.mark.sized
+@pytest.mark.realtime
+@pytest.mark.timeout(1800)
+def test_a_job_heals_at_the_end_of_a_drawn_life_cycle():
+    compare_life_cycles(sized(8, 1), "--agents")
+
+
 @pytest.fixture
 def compare(monkeypatch):
     monkeypatch.syspath_prepend(FOLDER)

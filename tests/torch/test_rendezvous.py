@@ -8,7 +8,7 @@ import pytest
 
 dist = pytest.importorskip("torch.distributed", reason="torch is not installed: pip install torch")
 
-from theseus_py.torch.rendezvous import take_from_rank_0  # noqa: E402
+from theseus_py.torch.tickets import take_from_rank_0  # noqa: E402
 
 
 class Store:

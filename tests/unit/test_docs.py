@@ -217,7 +217,11 @@ def test_every_setting_is_read() -> None:
     core = "".join(path.read_text() for path in (ROOT / "csrc").rglob("*.cc"))
     python = "".join(path.read_text() for path in (ROOT / "theseus_py").rglob("*.py"))
     assert rows
-    assert [name for row, name in rows if f"settings::{row}()" not in core and f'"{name}"' not in python] == []
+    assert [
+        name
+        for row, name in rows
+        if not re.search(rf"(settings(::|\.)|own\.){row}\(\)", core) and f'"{name}"' not in python
+    ] == []
 
 
 def test_errors_page_lists_every_code() -> None:

@@ -50,6 +50,7 @@ _MONITOR_SECONDS = 0.020
 _RETRY_SECONDS = 3.0
 _SAVE_SECONDS = 0.1  # thousands of agents announce their addresses at once
 _TROUBLE_SECONDS = 0.5
+_CENSUS_SECONDS = 0.5
 
 
 @dataclass(frozen=True)
@@ -138,7 +139,7 @@ class Agent:
         kept = Members.from_saved(self._state.load("members.json"))
         if kept is not None and kept.address_of(self.host) is not None:
             self._recovery.keep(lambda: _core.SharedLogReader(str(self._state.log)))
-            self._roster.merged = kept
+            self._roster.resume(kept)
             self._load_addresses()
             self._join(kept)
         self._spawn(self._carry.run())
@@ -146,6 +147,7 @@ class Agent:
         self._spawn(self._ticks())
         self._spawn(self._monitoring())
         self._spawn(self._report_trouble())
+        self._spawn(self._count_hosts())
         self._spawn(self._save_addresses())
         await self._done.wait()
         in_use = bool(self._server.ranks)
@@ -276,6 +278,13 @@ class Agent:
             replica.close()
         self.proposals.replica = None
         self.proposals.close()
+
+    async def _count_hosts(self) -> None:
+        while True:
+            await asyncio.sleep(_CENSUS_SECONDS)
+            connected = frozenset[str]().union(*{client.connected.hosts for client in self._ranks})
+            if self._roster.count(time.monotonic(), connected, is_calling=self.recorder.is_calling):
+                self._follow_roster()
 
     def _follow_roster(self) -> None:
         """Tells the ranks and the other agents of a changed member list."""

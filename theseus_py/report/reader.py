@@ -73,6 +73,7 @@ class Record:
     end: float = 0.0
     ended: bool = False
     hosts: dict[str, Host] = field(default_factory=dict)  # also those that have left
+    partners: set[str] = field(default_factory=set, kw_only=True)  # the other jobs that it has shared a group with
     present: set[str] = field(default_factory=set)
     events: list[Event] = field(default_factory=list)
     samples: array[float] = field(default_factory=lambda: array("d"))
@@ -192,10 +193,11 @@ class Reader:
         elif isinstance(line, Event):
             record.events.append(line)
         elif isinstance(line, Hosts):
-            present = {host.name for host in line.hosts}
+            record.partners |= {host.job for host in line.hosts if host.job}
+            present = {host.name for host in line.hosts if not host.job}
             changed = (present ^ record.present) & record.hosts.keys()
             record.absences += [(line.time, name, name not in present) for name in changed]
-            record.hosts |= {host.name: host for host in line.hosts}
+            record.hosts |= {host.name: host for host in line.hosts if not host.job}
             record.present = present
         elif isinstance(line, Schedules):
             if _healing_maps(line.schedules) - _healing_maps(record.schedules):

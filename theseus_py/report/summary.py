@@ -155,6 +155,7 @@ class Summary:
         ]
         return [
             *([", ".join(sizes)] if hosts else []),
+            *(f"shared a group with job {words.name(job)}" for job in sorted(record.partners)[:3]),
             f"{format_duration(self.seconds)} from {words.moment(record.begin, '%Y-%m-%d %H:%M:%S %Z')}",
             f"{'ended' if record.ended else 'last heard of'} at {words.moment(record.end)}",
         ]

@@ -78,11 +78,12 @@ def create(
     *,
     reconfigurable: bool = False,
     lineage: str = "",
+    choice: str = "",
 ) -> Any:
     """Join a group; a `reconfigurable` one only when it is reconfigured.
 
     `global_ranks` is empty for the world, `label` is the backend that the program asked for, and `subclass` is made
-    instead of the compiled adapter's class. `lineage` is as in `rendezvous.join`.
+    instead of the compiled adapter's class. `lineage` and `choice` are as in `rendezvous.join`.
     """
     adapter = compiled_adapter()
     groups.extend_process_groups()
@@ -91,7 +92,7 @@ def create(
     if reconfigurable:
         group, handle = _core.ProcessGroup.unjoined(size, rank, timeout), reconfigure.new_handle(store, label)
     else:
-        group, handle = rendezvous.join(store, rank, size, timeout, name, label, lineage), ""
+        group, handle = rendezvous.join(store, rank, size, timeout, name, label, lineage, choice), ""
     if adapter is None:
         from theseus_py.torch.backend import ProcessGroupTheseus
 

@@ -48,25 +48,9 @@ def _needs_compiled(which: str) -> str:
     return f"{which} stay on gloo without the compiled torch backend: {remedy}"
 
 
-def _check_agreement(store: Any, rank: int, size: int, timeout: float, name: str, choice: str) -> None:
-    """Collective. Ranks that chose differently, by what their hosts have, would wait for each other in vain.
-
-    Each rank removes its own key, since a later job may use the same store with another adapter.
-    """
-    from theseus_py.torch import rendezvous
-
-    prefix = f"theseus/in place of gloo/{name}/"
-    if rank == 0:
-        for other in range(1, size):
-            store.set(f"{prefix}{other}", choice)
-        return
-    hint = rendezvous.ALL_MUST_REPLACE
-    first = rendezvous.take_from_rank_0(store, f"{prefix}{rank}", rendezvous.join_limit(timeout), hint).decode()
-    if first != choice:
-        raise RuntimeError(
-            f"rank 0 would use {first}, and rank {rank} {choice}: give all ranks the compiled torch backend (`python "
-            "-m theseus_py.torch`), the same THESEUS_TORCH_ADAPTER, the same backend, and a device_id to all or none"
-        )
+def choice_of(backend: str, asked: object) -> str:
+    """Describe what a rank uses for the backend that its program has asked for."""
+    return f"'{backend}' for '{asked}'"
 
 
 def _all_see_gpus(backend: Any) -> bool:
@@ -103,7 +87,7 @@ def replacement(arguments: dict[str, Any], rank: int) -> str | None:
     """
     if not is_replaced():
         return None
-    from theseus_py.torch import factory
+    from theseus_py.torch import factory, rendezvous
 
     asked, bound = arguments["backend"], arguments.get("device_id") is not None
     backends = compat.backends_by_device(asked)
@@ -124,10 +108,11 @@ def replacement(arguments: dict[str, Any], rank: int) -> str | None:
     backends["cpu"] = groups.NAME
     ours = groups.NAME if len(backends) == 1 else ",".join(f"{device}:{name}" for device, name in backends.items())
     # The members of a reconfigurable group come at any time. Their handles show whether they have chosen alike.
-    if arguments["group_rank"] is not None and not reconfigurable:
-        place = arguments["store"], arguments["group_rank"], arguments["group_size"]
+    if stays and arguments["group_rank"] is not None and not reconfigurable:
+        # The store that torch would give our backend.
+        store = compat.PrefixStore("cpu/", compat.PrefixStore(f"{arguments['group_name']}/", arguments["store"]))
         timeout = (arguments.get("timeout") or dist.default_pg_timeout).total_seconds()
-        _check_agreement(*place, timeout, arguments["group_name"], f"'{GLOO if stays else ours}' for '{asked}'")
+        rendezvous.decline(store, arguments["group_rank"], arguments["group_size"], timeout, choice_of(GLOO, asked))
     if stays:
         say_once(_needs_compiled("groups that also serve GPUs"), rank)
         return None
@@ -163,7 +148,7 @@ def hook_constructor() -> None:
 
 def _construct(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Return our backend for the arguments of ProcessGroupGloo; None leaves them to gloo."""
-    from theseus_py.torch import factory
+    from theseus_py.torch import factory, rendezvous
 
     given = dict(zip(("store", "rank", "size", "timeout", "enable_reconfigure"), args, strict=False), **kwargs)
     store, rank, size = (given.pop(name, None) for name in ("store", "rank", "size"))
@@ -182,8 +167,8 @@ def _construct(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return None
     timeout, selects_devices = _timeout_and_devices(options)
     stays = factory.compiled_adapter() is None
-    if not reconfigurable:
-        _check_agreement(store, rank, size, timeout, "constructed", GLOO if stays else groups.NAME)
+    if stays and not reconfigurable:
+        rendezvous.decline(store, rank, size, timeout, GLOO)
     if stays:
         say_once(_needs_compiled("groups that the program makes with ProcessGroupGloo"), rank)
         return None
@@ -193,7 +178,7 @@ def _construct(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     name = getattr(options, "group_name", "")
     ranks = getattr(options, "global_ranks_in_group", [])
     place = store, rank, size, timeout, name, ranks if len(ranks) == size else []
-    backend = factory.create(*place, GLOO, _stand_in(), reconfigurable=reconfigurable)
+    backend = factory.create(*place, GLOO, _stand_in(), reconfigurable=reconfigurable, choice=groups.NAME)
     backend.make_gloo = functools.cache(functools.partial(cls, *args, **kwargs))
     backend.all_see_gpus = not reconfigurable and _all_see_gpus(backend)
     return backend

@@ -20,8 +20,8 @@ from theseus_py.torch import compat, gloo
 from theseus_py.torch.groups import NAME, backend_of
 from theseus_py.torch.signals import deferring_signals
 
-# The backend that the program asked for, while its group is made.
-_label = contextvars.ContextVar("label", default=NAME)
+# While a group is made in place of gloo: `gloo.choice_of` it.
+_choice = contextvars.ContextVar("choice", default="")
 # Our entry of torch's table, while it is kept out of that.
 _withheld: dict[str, Any] = {}
 
@@ -52,7 +52,8 @@ def _create(options: Any, backend_options: Any) -> Any:
         options.timeout.total_seconds(),
         options.group_id or "",
         options.global_ranks_in_group,
-        _label.get(),
+        gloo.GLOO if _choice.get() else NAME,
+        choice=_choice.get(),
         reconfigurable=getattr(options, "enable_reconfigure", False),
     )
 
@@ -72,12 +73,12 @@ def _make_group(call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
     if NAME in str(arguments["backend"]).lower():
         add_plugin()
         _check_mixture(str(arguments["backend"]))
-    token = _label.set(NAME if replacement is None else gloo.GLOO)
+    token = _choice.set("" if replacement is None else gloo.choice_of(replacement, asked))
     try:
         with gloo.kept():
             made = call()
     finally:
-        _label.reset(token)
+        _choice.reset(token)
     if NAME.upper() not in compat.plugins():
         return made
     group, store = made

@@ -1,8 +1,7 @@
 """Joins a process group, with the unique id passed through torch's store.
 
-A store outlives its ranks: after torchrun restarts a job, or a program makes its groups anew, it still holds the keys
-of the earlier attempt. So no fixed key holds the id. Each rank draws a ticket from a counter, and rank 0 answers
-tickets for as long as it is joining. A new ticket has no old answer.
+Rank 0's answer (tickets.py) has the library that it has chosen in place of gloo, and then the id, an error, or that the
+group stays on gloo. Until the group is complete, any rank may end and come back.
 """
 
 from __future__ import annotations
@@ -14,42 +13,38 @@ import os
 import re
 import sys
 import threading
-from collections.abc import Iterator
-from datetime import timedelta
+import time
+from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
 
 from theseus_py import _core, settings
-from theseus_py.errors import TheseusError, Timeout
+from theseus_py.errors import RemoteError, TheseusError, Timeout
+from theseus_py.torch import tickets
 from theseus_py.torch.notices import say
 from theseus_py.torch.signals import deferring_signals
+from theseus_py.torch.tickets import JoinTimeout
 
 ALL_MUST_REPLACE = "all ranks need THESEUS_REPLACE_GLOO=1"
-_TICKETS = "theseus/tickets"
-_ID, _ERROR = b"id:", b"error:"
+_ID, _ERROR, _DECLINED = b"id", b"error", b"declined"
 _GLOO_PREFIXES = ("GLOO_", "TORCH_GLOO_")
-# How a store without delete_key says so, in Python and in C++.
-_NO_SUCH_METHOD = re.compile("pure virtual function|not implemented|unimplemented|not supported", re.IGNORECASE)
+_RANK_0_HAS_ENDED = re.compile("which serves this communicator's start, ended|does not answer at .*refused")
 _FOREVER = 1e9  # seconds
-# Rank 0 may still be answering for a group that a rank of this process has already joined and destroyed.
-_used_ids: set[tuple[bytes, int]] = set()
-
-
-class JoinTimeout(dist.DistBackendError, dist.DistStoreError):
-    """A rank has not come. gloo waits for its ranks in the store, so programs expect the store's error."""
+_REPORT_SECONDS = 2.0
 
 
 @deferring_signals
 def join(
-    store: Any, rank: int, size: int, timeout: float, name: str, label: str, lineage: str = ""
+    store: Any, rank: int, size: int, timeout: float, name: str, label: str, lineage: str = "", choice: str = ""
 ) -> _core.ProcessGroup:
     """Return when all ranks have joined. DistBackendError says why not, within `timeout` seconds.
 
     `label` is the backend that the program asked for. A group replaces this process's last one of the same `lineage`.
+    `choice` describes what replaces gloo, and must be that of rank 0.
     """
     try:
-        return _join(store, rank, size, timeout, name, label, lineage)
+        return _join(store, rank, size, timeout, name, label, lineage, choice)
     except RuntimeError as error:
         # The ranks that have not come may have ended with that failure.
         if failure := _core.remote_failure_of_groups():
@@ -58,24 +53,33 @@ def join(
         raise
 
 
-def _join(store: Any, rank: int, size: int, timeout: float, name: str, label: str, lineage: str) -> _core.ProcessGroup:
+def _join(
+    store: Any, rank: int, size: int, timeout: float, name: str, label: str, lineage: str, choice: str
+) -> _core.ProcessGroup:
     limit = join_limit(timeout)
+    note_host_of(store)
     names = interfaces(label)
     if rank == 0:
         _tell_of_idle_variables()
-    note_host_of(store)
     options = (name, timeout, limit, patience(timeout), names, lineage)
     try:
         if rank > 0:
-            return _core.ProcessGroup(_ask(store, rank, limit), size, rank, *options)
+            return _follow_rank_0(
+                store,
+                rank,
+                limit,
+                choice,
+                lambda its: _core.ProcessGroup(its, size, rank, *options),
+                may_restart=not lineage,
+            )
         try:
             unique_id = _core.create_fresh_unique_id(names)
         except TheseusError as error:
             # A failed rank 0 has no join to wait in, so give the other ranks a moment to draw their tickets.
-            with _answering(store, size, _ERROR + str(error).encode()):
-                threading.Event().wait(min(limit, 2.0) if size > 1 else 0)
+            with tickets.answering(store, size, _answer(choice, _ERROR, str(error).encode())):
+                threading.Event().wait(min(limit, _REPORT_SECONDS) if size > 1 else 0)
             raise
-        with _answering(store, size, _ID + unique_id):
+        with tickets.answering(store, size, _answer(choice, _ID, unique_id)):
             return _core.ProcessGroup(unique_id, size, 0, *options)
     except Timeout as error:
         hint = f"; {ALL_MUST_REPLACE}" if label == "gloo" else ""
@@ -85,16 +89,75 @@ def _join(store: Any, rank: int, size: int, timeout: float, name: str, label: st
         raise dist.DistBackendError(f"cannot join the process group: {error}") from error
 
 
+def _follow_rank_0(
+    store: Any, rank: int, limit: float, choice: str, enter: Callable[[bytes], _core.ProcessGroup], *, may_restart: bool
+) -> _core.ProcessGroup:
+    answer = tickets.ask(store, rank, limit, ALL_MUST_REPLACE if choice else "")
+    while True:
+        try:
+            return enter(_read(store, answer, rank, choice))
+        except BaseException as error:
+            tickets.forget(answer, rank)
+            if not (may_restart and isinstance(error, RemoteError) and _RANK_0_HAS_ENDED.search(str(error))):
+                raise
+            before = answer
+            with contextlib.suppress(RuntimeError):
+                answer = tickets.ask(store, rank, min(limit, settings.seconds("THESEUS_HEARTBEAT_TIMEOUT")))
+            if answer == before:
+                raise
+
+
+def decline(store: Any, rank: int, size: int, timeout: float, choice: str) -> None:
+    """Take the place of `join` where a group stays on gloo, so that a rank that has chosen otherwise gets an error."""
+    limit = join_limit(timeout)
+    if rank > 0:
+        _read(store, tickets.ask(store, rank, limit, ALL_MUST_REPLACE), rank, choice)
+        return
+    counter, deadline = f"theseus/declined/{os.urandom(8).hex()}", time.monotonic() + limit
+    with tickets.answering(store, size, _answer(choice, _DECLINED, counter.encode())):
+        while store.add(counter, 0) < size - 1:
+            if time.monotonic() > deadline:
+                raise JoinTimeout(
+                    f"cannot join the process group: a rank did not come within {limit:g} s ({ALL_MUST_REPLACE})"
+                )
+            time.sleep(0.01)
+
+
+def _answer(choice: str, kind: bytes, content: bytes) -> bytes:
+    return b"\0".join((choice.encode(), kind, content))
+
+
+def _read(store: Any, answer: bytes, rank: int, choice: str) -> bytes:
+    """Return the id in rank 0's answer. Ranks that chose differently, by what their hosts have, would wait in vain."""
+    chosen, _, rest = answer.partition(b"\0")
+    kind, _, content = rest.partition(b"\0")
+    if kind == _DECLINED:
+        store.add(content.decode(), 1)
+    elif kind != _ID:
+        reason = content.decode(errors="replace") if kind == _ERROR else "it has another version of Theseus"
+        raise dist.DistBackendError(f"rank 0 could not start the process group: {reason}")
+    if (first := chosen.decode(errors="replace")) != choice:
+        raise RuntimeError(
+            f"rank 0 would use {first or 'theseus by name'}, and rank {rank} {choice or 'theseus by name'}: give all "
+            "ranks the compiled torch backend (`python -m theseus_py.torch`), the same THESEUS_TORCH_ADAPTER, the same "
+            "backend, and a device_id to all or none"
+        )
+    return content
+
+
 def interfaces(label: str) -> str:
     """Return GLOO_SOCKET_IFNAME, where that applies to a group whose program asked for the backend `label`.
 
-    Like gloo, this reads the environment for each group, and takes a single character for no name.
+    Like gloo, this reads the environment for each group, and takes a single character for no name. Without it, NCCL's
+    variables choose, except where they would fail a group that replaces gloo.
     """
     # A program that names Theseus has always been able to choose with NCCL's variable.
     if label != "gloo" and settings.setting("NCCL_SOCKET_IFNAME"):
         return ""
     names = os.environ.get("GLOO_SOCKET_IFNAME", "").strip()
-    return os.fsencode(names).decode(errors="replace") if len(names) > 1 else ""
+    if len(names) > 1:
+        return os.fsencode(names).decode(errors="replace")
+    return _core.interfaces_despite_nccl() if label == "gloo" else ""
 
 
 @functools.cache
@@ -131,77 +194,6 @@ def join_limit(timeout: float) -> float:
     if timeout <= 0:
         return limit
     return timeout if settings.is_default("THESEUS_INIT_TIMEOUT") else min(timeout, limit)
-
-
-def take_from_rank_0(store: Any, key: str, limit: float, hint: str = "") -> bytes:
-    """Wait for a key that rank 0 sets, and remove it if the store can."""
-    try:
-        store.wait([key], timedelta(seconds=limit))
-        value: bytes = store.get(key)
-    except RuntimeError as error:
-        kind = JoinTimeout if isinstance(error, dist.DistStoreError) else dist.DistBackendError
-        raise kind(
-            f"cannot join the process group: rank 0 did not come within {limit:g} s{hint and f' ({hint})'}, "
-            f"or the store failed: {error}"
-        ) from error
-    try:
-        store.delete_key(key)
-    except RuntimeError as error:
-        if not isinstance(error, NotImplementedError) and not _NO_SUCH_METHOD.search(str(error)):
-            raise dist.DistBackendError(f"cannot join the process group: the store failed: {error}") from error
-    return value
-
-
-def _answer_key(ticket: int) -> str:
-    return f"theseus/answer/{ticket}"
-
-
-def _ask(store: Any, rank: int, limit: float) -> bytes:
-    while True:
-        # The id grants access to the group, so it must not stay in the store.
-        answer = take_from_rank_0(store, _answer_key(store.add(_TICKETS, 1)), limit)
-        if not answer.startswith(_ID):
-            reason = answer.removeprefix(_ERROR).decode(errors="replace")
-            raise dist.DistBackendError(f"rank 0 could not start the process group: {reason}")
-        if (answer, rank) not in _used_ids:
-            _used_ids.add((answer, rank))
-            return answer.removeprefix(_ID)
-
-
-@contextlib.contextmanager
-def _answering(store: Any, size: int, answer: bytes) -> Iterator[None]:
-    """Answer every ticket, on a thread, while the block runs."""
-    if size == 1:
-        yield
-        return
-    stop = threading.Event()
-    failures: list[Exception] = []
-
-    def serve() -> None:
-        try:
-            # The ranks that came before rank 0 hold the last tickets.
-            answered, pause = max(0, store.add(_TICKETS, 0) - (size - 1)), 0.0005
-            while True:
-                drawn = store.add(_TICKETS, 0)
-                for ticket in range(answered + 1, drawn + 1):
-                    store.set(_answer_key(ticket), answer)
-                answered, pause = drawn, min(1.5 * pause, 0.05)
-                if stop.wait(pause):
-                    return
-        except Exception as error:
-            failures.append(error)
-
-    thread = threading.Thread(target=serve, name="theseus rendezvous", daemon=True)
-    thread.start()
-    try:
-        yield
-    except TheseusError as error:
-        if failures:
-            raise dist.DistBackendError(f"cannot join the process group: the store failed: {failures[0]}") from error
-        raise
-    finally:
-        stop.set()
-        thread.join()
 
 
 @atexit.register

@@ -6,8 +6,8 @@
 #include <sstream>
 
 #include "base/env.h"
-#include "base/env_file.h"
 #include "base/notice.h"
+#include "base/settings/file.h"
 
 namespace theseus {
 namespace {

@@ -35,13 +35,14 @@ py::object checked_gpus() {
     Peer& peer = peers.emplace_back();
     peer.host_name = host_name();
     peer.device_uuid = uuid_of(info);
-    peer.offer = gpu_offer(info, /*needed=*/true, /*reads_verdict=*/true);
+    peer.wanted.deterministic = settings::deterministic();
+    peer.offer = gpu_offer(info, {}, /*needed=*/true, /*reads_verdict=*/true);
   }
   const GpuOffer& offer = peers.front().offer;
   return py::dict(py::arg("driver") = cuda::ProgramsGpus::get().driver_version(), py::arg("build") = build_id(),
                   py::arg("folder") = verdict_folder(), py::arg("gpus") = gpus,
-                  py::arg("choice") =
-                      describe(choose_library(peers, setting_that_needs_kernels()), offer.nccl_version, offer.tunes));
+                  py::arg("choice") = describe(choose_library(peers, setting_that_needs_kernels(peers)),
+                                               offer.nccl_version, offer.tunes));
 }
 
 }  // namespace

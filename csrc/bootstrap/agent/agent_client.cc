@@ -42,7 +42,8 @@ enum Kind : uint32_t {
   kCallPage = 13,
   kFormerLog = 14,
   kNews = 15,
-  kDiagnosis = 16
+  kDiagnosis = 16,
+  kConnected = 17
 };
 constexpr uint32_t kRankRole = 0;
 constexpr size_t kListsKept = 16;
@@ -105,6 +106,7 @@ struct AgentClient::Impl {
   uint64_t welcome_deadline_ns = 0;  // an agent that accepts but sends no welcome is stuck
   std::string standing;              // the payload
   bool standing_is_new = false;
+  std::string connected_hosts;  // the payload
   AgentErrors errors;
   bool awaits_own_agent = false;  // no welcome has come since this process started an agent
   uint64_t started_up_ns = 0;     // until then appends wait for the job's first log
@@ -219,6 +221,7 @@ void AgentClient::Impl::try_connect() {
   if (former_log.valid()) send(kFormerLog, WireWriter().text(former_folder).take(), former_log.get());
   if (log.valid()) send(kKeptLog, "", log.get());  // only this thread changes it
   if (!standing.empty()) send(kStanding, standing);
+  if (!connected_hosts.empty()) send(kConnected, connected_hosts);
   if (!contact.members.empty()) send(kMembers, contact.members);
   for (const std::string& list : lists) send(kMembers, list);
   for (const auto& [ticket, each] : pending) send(kAppend, each.payload, each.body.get());
@@ -511,6 +514,12 @@ void AgentClient::set_standing(std::string payload) {
     impl->standing = payload;
     impl->standing_is_new = true;
   });
+}
+
+void AgentClient::set_connected_hosts(std::string payload) {
+  if (payload == impl_->connected_hosts) return;
+  impl_->connected_hosts = std::move(payload);
+  impl_->send(kConnected, impl_->connected_hosts);
 }
 
 void AgentClient::report(std::string payload) {

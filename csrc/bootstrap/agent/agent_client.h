@@ -55,6 +55,8 @@ class AgentClient {
   // How far this process follows the log (hot_swap/job_log.h). The newest is sent soon, and again to every later
   // agent.
   void set_standing(std::string payload);
+  // The same for the hosts that its communicators connect it to (hot_swap/connected_hosts.h). On the watch thread.
+  void set_connected_hosts(std::string payload);
   // Counts the logs that came: one that an agent has written anew has the old id, and is another file.
   uint64_t log_generation() const;
 

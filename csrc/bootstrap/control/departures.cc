@@ -97,6 +97,7 @@ void Departures::on_failure(std::function<void(const Status&)> handler) {
 
 void Departures::note_position(uint64_t next_request) {
   const std::lock_guard lock(mutex_);
+  if (entries_.empty()) return;  // a peer whose connection has broken is asked before any rank has left
   horizon_ = std::min(horizon_.value_or(next_request), next_request);
 }
 

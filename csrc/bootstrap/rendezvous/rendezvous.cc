@@ -28,7 +28,7 @@ std::string text_of(const std::vector<Address>& addresses) {
   return text;
 }
 
-Status check_arguments(int rank, int ranks, const std::string& blob, const std::string& must_agree) {
+Status check_arguments(int rank, int ranks, const std::string& blob) {
   if (ranks < 1 || ranks > kMaxRanks) {
     return Status::argument("the number of ranks is " + std::to_string(ranks) + "; it has to be 1 to " +
                             std::to_string(kMaxRanks));
@@ -36,7 +36,7 @@ Status check_arguments(int rank, int ranks, const std::string& blob, const std::
   if (rank < 0 || rank >= ranks) {
     return Status::argument("rank " + std::to_string(rank) + " is not one of " + std::to_string(ranks) + " ranks");
   }
-  if (blob.size() > kMaxRendezvousBlob || must_agree.size() > kMaxRendezvousBlob / 2) {
+  if (blob.size() > kMaxRendezvousBlob) {
     return Status::argument("what a rank tells the others at the start is limited to " +
                             std::to_string(kMaxRendezvousBlob) + " bytes");
   }
@@ -123,29 +123,29 @@ Result<ServiceConnection> reach(const IdContent& id, int rank, const Deadline& d
   }
 }
 
-Result<RendezvousResult> read_answer(const Frame& answer, const Id128& nonce, const JoinRequest& request) {
+Result<RendezvousResult> read_answer(const Frame& answer, const Id128& nonce, const std::string& secret,
+                                     const JoinRequest& request) {
   if (answer.type == kRendezvousError) return decode_rendezvous_error(answer.payload);
   if (answer.type != kRendezvousTable ||
-      !has_valid_signature(kRendezvousTable, nonce, request.random, answer.payload)) {
+      !has_valid_signature(kRendezvousTable, join_key(nonce, secret), request.random, answer.payload)) {
     return Status::usage("the process that serves this communicator's start does not have this THESEUS_JOIN_SECRET");
   }
   Result<RendezvousTable> table = RendezvousTable::decode(signed_message(answer.payload), request.ranks);
   if (!table.ok()) return table.status();
   // With the secret in it, a process that relays the rendezvous does not learn the id.
-  return RendezvousResult{derive_id(table->seed, settings::join_secret()), std::move(table->blobs)};
+  return RendezvousResult{derive_id(table->seed, secret), std::move(table->blobs)};
 }
 
 // Signs and sends the request, and waits for the answer.
-Result<Frame> ask_service(ServiceConnection& service, const IdContent& id, JoinRequest request,
+Result<Frame> ask_service(ServiceConnection& service, const IdContent& id, const Id128& key, JoinRequest request,
                           const Deadline& deadline) {
   const Result<RendezvousService*> own = RendezvousService::get();
   if (!own.ok()) return own.status();
   request.listeners = (*own)->server().listeners_for(service.socket.remote_address());
   const std::string message = request.encode();
-  const std::string signature =
-      rendezvous_signature(kRendezvousJoin, id.nonce, service.challenge.random, sha256(message));
+  const std::string signature = rendezvous_signature(kRendezvousJoin, key, service.challenge.random, sha256(message));
   const size_t limit = 64 + static_cast<size_t>(request.ranks) * (kMaxRendezvousBlob + 4);
-  ServiceSession session((*own)->server(), service.hello, std::move(service.socket), id.addresses, request.random,
+  ServiceSession session((*own)->server(), service.hello, std::move(service.socket), id.addresses, key, request.random,
                          std::min(limit, size_t{INT32_MAX}));
   session.send(kRendezvousJoin, signature + message);
   Result<Frame> first = session.receive(deadline);
@@ -158,16 +158,18 @@ Result<Frame> ask_service(ServiceConnection& service, const IdContent& id, JoinR
 
 // Joins with `request` and what this process knows of itself. `deadline` bounds the wait here; request.allowed is how
 // long the service waits for the other ranks.
-Result<RendezvousResult> send_join(const UniqueId& unique_id, JoinRequest request, const Deadline& deadline) {
+Result<RendezvousResult> send_join(const UniqueId& unique_id, const std::string& secret, JoinRequest request,
+                                   const Deadline& deadline) {
   const Deadline others = Deadline::after(request.allowed);
   THESEUS_TRY(check_not_forked());
-  THESEUS_TRY(check_arguments(request.rank, request.ranks, request.blob, request.must_agree));
+  THESEUS_TRY(check_arguments(request.rank, request.ranks, request.blob));
   const Result<IdContent> id = decode_unique_id(unique_id);
   if (!id.ok()) return id.status();
   THESEUS_TRY(start_rendezvous_service());
+  RendezvousService::get().value()->know_secret(secret);
   request.kind = id->kind;
   request.random = random_id();
-  request.has_secret = !settings::join_secret().empty();
+  request.has_secret = !secret.empty();
   request.label = "host " + host_name() + ", pid " + std::to_string(getpid());
   request.job = job_name();
   std::string note;
@@ -175,8 +177,9 @@ Result<RendezvousResult> send_join(const UniqueId& unique_id, JoinRequest reques
     Result<ServiceConnection> service = reach(*id, request.rank, deadline);
     if (!service.ok()) return Status(service.status().code(), service.status().message() + note);
     request.timeout = others.remaining();
-    const Result<Frame> answer = ask_service(*service, *id, request, deadline.plus(kReplySeconds));
-    if (answer.ok()) return read_answer(*answer, id->nonce, request);
+    const Result<Frame> answer =
+        ask_service(*service, *id, join_key(id->nonce, secret), request, deadline.plus(kReplySeconds));
+    if (answer.ok()) return read_answer(*answer, id->nonce, secret, request);
     if (deadline.cancelled()) return deadline.status("waiting for the other ranks");
     if (answer.status().code() != Code::RemoteError) return answer.status();
     if (!service->admitted && attempt < kQuickAttempts && !deadline.expired()) continue;  // the join was lost
@@ -192,14 +195,14 @@ Result<RendezvousResult> send_join(const UniqueId& unique_id, JoinRequest reques
 
 }  // namespace
 
-Result<UniqueId> create_unique_id() {
-  if (settings::comm_id().empty()) return create_fresh_unique_id();
+Result<UniqueId> create_unique_id(const std::string& secret) {
+  if (settings::comm_id().empty()) return create_fresh_unique_id("", secret);
   const Result<IdContent> content = fixed_id();
   if (!content.ok()) return content.status();
   return encode_unique_id(*content);
 }
 
-Result<UniqueId> create_fresh_unique_id(const std::string& gloo_names) {
+Result<UniqueId> create_fresh_unique_id(const std::string& gloo_names, const std::string& secret) {
   auto service = RendezvousService::get();
   if (!service.ok()) return service.status();
   auto addresses = (*service)->server().addresses(gloo_names);
@@ -211,7 +214,8 @@ Result<UniqueId> create_fresh_unique_id(const std::string& gloo_names) {
       addresses->push_back(other);
   }
   const Id128 nonce = random_id();
-  (*service)->expect(nonce);
+  (*service)->know_secret(secret);
+  (*service)->expect(join_key(nonce, secret));
   return encode_unique_id({nonce, IdKind::Fresh, std::move(*addresses)});
 }
 
@@ -230,28 +234,30 @@ void note_root_of(const UniqueId& id) {
 Status start_rendezvous_service() { return RendezvousService::get().status(); }
 
 Result<RendezvousResult> rendezvous(const UniqueId& id, int rank, int ranks, const std::string& blob,
-                                    const Deadline& deadline, const std::string& must_agree) {
+                                    const Deadline& deadline, const JoinTerms& terms) {
   JoinRequest request;
   request.rank = rank;
   request.ranks = ranks;
   request.allowed = deadline.remaining();
-  request.must_agree = must_agree;
+  request.may_restart = terms.may_restart;
   request.blob = blob;
-  return send_join(id, std::move(request), deadline);
+  return send_join(id, terms.secret, std::move(request), deadline);
 }
 
-void report_failed_start(const UniqueId& id, int rank, int ranks, const Status& failure, const Deadline& deadline) {
+void report_failed_start(const UniqueId& id, int rank, int ranks, const Status& failure, const Deadline& deadline,
+                         const std::string& secret) {
   JoinRequest request;
   request.rank = rank;
   request.ranks = ranks;
   request.allowed = deadline.remaining();
   request.failure = failure;
   const Deadline soon = deadline.at_most(kReportSeconds);
-  (void)send_join(id, std::move(request), soon).ok();
+  (void)send_join(id, secret, std::move(request), soon).ok();
   // Where this process serves the id, the cause would be lost with it.
   const Result<IdContent> content = decode_unique_id(id);
   const Result<RendezvousService*> service = RendezvousService::get();
-  while (content.ok() && service.ok() && !soon.expired() && (*service)->has_ranks_to_tell(content->nonce, ranks)) {
+  while (content.ok() && service.ok() && !soon.expired() &&
+         (*service)->has_ranks_to_tell(join_key(content->nonce, secret), ranks)) {
     std::this_thread::sleep_for(std::chrono::milliseconds(10));
   }
 }

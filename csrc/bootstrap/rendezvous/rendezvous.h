@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "base/clock.h"
+#include "base/env.h"
 #include "base/ids.h"
 #include "base/result.h"
 #include "bootstrap/address.h"
@@ -20,9 +21,10 @@ namespace theseus {
 
 // A fresh id, served by this process, whatever NCCL_COMM_ID is: for callers that pass the id on themselves.
 // `gloo_names`: see control_addresses().
-Result<UniqueId> create_fresh_unique_id(const std::string& gloo_names = "");
+Result<UniqueId> create_fresh_unique_id(const std::string& gloo_names = "",
+                                        const std::string& secret = settings::join_secret());
 // The same; but with NCCL_COMM_ID set, the id of that address and this job, which rank 0 serves.
-Result<UniqueId> create_unique_id();
+Result<UniqueId> create_unique_id(const std::string& secret = settings::join_secret());
 
 // The id that every rank derives alike, from a nonce they share and the server addresses (ProcessServer::addresses())
 // of the process that is to serve: for split and shrink. Needs no call on the serving side, but its ProcessServer
@@ -41,15 +43,22 @@ struct RendezvousResult {
   std::vector<std::string> blobs;  // by rank
 };
 
-// Joins as `rank` of `ranks` and waits for the others. `must_agree` ("NAME=value;NAME=value") has to be equal on all
-// ranks; a difference is named. The deadline bounds the wait for missing ranks; it may carry a cancel flag.
-// InvalidArgument: bad rank, ranks, blob, id. InvalidUsage: id used before, rank twice, other number of ranks, settings
-// differ, aborted. RemoteError: the serving process or a rank is gone. Timeout: names the ranks that did not join.
+struct JoinTerms {
+  std::string secret = settings::join_secret();
+  // The rank's seat goes to its newest process until all seats are taken, so neither its end nor a second process of
+  // its number fails the others. Once no other rank is missing, a seat may stay empty for THESEUS_HEARTBEAT_TIMEOUT.
+  bool may_restart = false;
+};
+
+// Joins as `rank` of `ranks` and waits for the others. The deadline bounds the wait; it may carry a cancel flag.
+// InvalidArgument: bad rank, ranks, blob, id. InvalidUsage: id used before, rank twice, other number of ranks, aborted.
+// RemoteError: the serving process or a rank is gone. Timeout: names the ranks that did not join.
 Result<RendezvousResult> rendezvous(const UniqueId& id, int rank, int ranks, const std::string& blob,
-                                    const Deadline& deadline, const std::string& must_agree = "");
+                                    const Deadline& deadline, const JoinTerms& terms = {});
 
 // Instead of rendezvous(), for a rank that cannot start: the others get `failure` and do not wait for it. Best effort,
 // for a few seconds at most.
-void report_failed_start(const UniqueId& id, int rank, int ranks, const Status& failure, const Deadline& deadline);
+void report_failed_start(const UniqueId& id, int rank, int ranks, const Status& failure, const Deadline& deadline,
+                         const std::string& secret = settings::join_secret());
 
 }  // namespace theseus

@@ -20,6 +20,7 @@ constexpr size_t kMaxJoinBytes = 2 * kMaxRendezvousBlob;
 constexpr size_t kMaxQueuedBytes = size_t{1} << 30;
 constexpr size_t kMaxRemembered = 65536;
 constexpr size_t kMaxDerivedSessions = 4096;
+constexpr size_t kMaxSecrets = 1024;
 constexpr size_t kMaxNotes = 16;
 constexpr double kMaxWaitSeconds = 1e9;
 
@@ -28,27 +29,14 @@ void send_error(const std::shared_ptr<FrameSession>& connection, const Status& s
   connection->close();
 }
 
-std::string secret_mismatch(bool joiner_has_secret) {
-  if (settings::join_secret().empty()) return "it has THESEUS_JOIN_SECRET set, but the process that it joins has not";
+std::string secret_mismatch(bool joiner_has_secret, bool has_secret) {
+  if (!has_secret) return "it has THESEUS_JOIN_SECRET set, but the process that it joins has not";
   return joiner_has_secret ? "its THESEUS_JOIN_SECRET differs from that of the process that it joins"
                            : "it has no THESEUS_JOIN_SECRET, but the process that it joins requires it";
 }
 
 std::string name_of(const JoinRequest& request) {
   return "rank " + std::to_string(request.rank) + " (" + request.label + ")";
-}
-
-// The first NAME=value of two lists that differs: "THESEUS_ALGO=ring" and "THESEUS_ALGO=".
-std::pair<std::string, std::string> first_difference(const std::string& left, const std::string& right) {
-  size_t start = 0;
-  while (true) {
-    const size_t left_end = std::min(left.find(';', start), left.size());
-    const size_t right_end = std::min(right.find(';', start), right.size());
-    const std::string left_item = left.substr(start, left_end - start);
-    const std::string right_item = right.substr(start, right_end - start);
-    if (left_item != right_item || left_end == left.size()) return {left_item, right_item};
-    start = left_end + 1;
-  }
 }
 
 }  // namespace
@@ -74,10 +62,18 @@ Result<RendezvousService*> RendezvousService::get() {
   return service;
 }
 
-void RendezvousService::expect(const Id128& nonce) {
-  server_->loop().run([this, nonce] {
-    sessions_[nonce] = std::make_shared<Session>();
-    expected_.push_back(nonce);
+void RendezvousService::know_secret(const std::string& secret) {
+  server_->loop().run([&] {
+    std::erase(secrets_, secret);
+    secrets_.push_front(secret);
+    if (secrets_.size() > kMaxSecrets) secrets_.pop_back();
+  });
+}
+
+void RendezvousService::expect(const Id128& key) {
+  server_->loop().run([this, key] {
+    sessions_[key] = std::make_shared<Session>();
+    expected_.push_back(key);
     if (expected_.size() <= kMaxRemembered) return;
     if (const auto oldest = sessions_.find(expected_.front()); oldest != sessions_.end()) {
       if (oldest->second->joiners.empty()) sessions_.erase(oldest);
@@ -86,20 +82,20 @@ void RendezvousService::expect(const Id128& nonce) {
   });
 }
 
-bool RendezvousService::has_ranks_to_tell(const Id128& nonce, int ranks) {
+bool RendezvousService::has_ranks_to_tell(const Id128& key, int ranks) {
   bool some = false;
   server_->loop().run([&] {
-    const auto found = sessions_.find(nonce);
+    const auto found = sessions_.find(key);
     some = found != sessions_.end() && found->second->state == State::Failed &&
            found->second->told.size() < static_cast<size_t>(ranks);
   });
   return some;
 }
 
-size_t RendezvousService::joined(const Id128& nonce) {
+size_t RendezvousService::joined(const Id128& key) {
   size_t count = 0;
   server_->loop().run([&] {
-    if (const auto found = sessions_.find(nonce); found != sessions_.end()) count = found->second->joiners.size();
+    if (const auto found = sessions_.find(key); found != sessions_.end()) count = found->second->joiners.size();
   });
   return count;
 }
@@ -113,16 +109,17 @@ void RendezvousService::accept(const Hello& hello, Socket socket) {
   const auto timer = std::make_shared<EventLoop::TimerId>(0);
   const auto connection = std::make_shared<std::weak_ptr<FrameSession>>();
   const auto told = std::make_shared<std::optional<Told>>();
-  const Id128 nonce = hello.communicator;
+  const auto key = std::make_shared<Id128>();  // known once the rank is admitted
   FrameSession::Options options;
   options.max_frame_bytes = kMaxJoinBytes;
   options.max_kept_bytes = kMaxQueuedBytes;
   options.timeout = settings::heartbeat_timeout();
-  options.on_frame = [this, &loop, nonce, random = challenge.random, timer, connection, told](const Frame& frame) {
+  options.on_frame = [this, &loop, nonce = hello.communicator, key, random = challenge.random, timer, connection,
+                      told](const Frame& frame) {
     if (*timer == 0) return;  // only the first frame counts
     loop.remove_timer(std::exchange(*timer, 0));
     const auto session = connection->lock();
-    std::optional<JoinRequest> request = admit(nonce, random, session, frame);
+    std::optional<JoinRequest> request = admit(nonce, *key, random, session, frame);
     if (!request.has_value()) return;
     // Other addresses may be behind NAT, and nobody may have this process dial a third host.
     const auto is_source = [&](const Address& each) { return each.same_ip(session->peer()); };
@@ -130,20 +127,20 @@ void RendezvousService::accept(const Hello& hello, Socket socket) {
       session->add_addresses({*own});
     session->expect_resumes();
     const Id128 to_sign = request->random;
-    join(nonce, session, std::move(*request));
-    if (session->is_open()) tell_listeners(nonce, *session, told->emplace(Told{to_sign, {}}));
+    join(*key, session, std::move(*request));
+    if (session->is_open()) tell_listeners(*key, *session, told->emplace(Told{to_sign, {}}));
   };
   // A rank that is only paused keeps its connection.
-  options.on_heartbeat = [this, nonce, connection, told] {
+  options.on_heartbeat = [this, key, connection, told] {
     const auto session = connection->lock();
-    if (std::optional<Told>& known = *told; known.has_value()) tell_listeners(nonce, *session, *known);
+    if (std::optional<Told>& known = *told; known.has_value()) tell_listeners(*key, *session, *known);
     if (session->is_connected() || !session->overdue()) return;
     session->drop();
-    left(nonce, session.get(), session->silence_text());
+    left(*key, session.get(), session->silence_text());
   };
-  options.on_end = [this, &loop, nonce, timer, connection](FrameSession::End, const std::string&) {
+  options.on_end = [this, &loop, key, timer, connection](FrameSession::End, const std::string&) {
     loop.remove_timer(std::exchange(*timer, 0));
-    left(nonce, connection->lock().get(), "ended, or gave up,");
+    left(*key, connection->lock().get(), "ended, or gave up,");
   };
   *connection = FrameSession::accept(*server_, hello, std::move(socket), std::move(options));
   *timer = loop.add_timer(kJoinSeconds, [&loop, timer, connection] {
@@ -153,16 +150,16 @@ void RendezvousService::accept(const Hello& hello, Socket socket) {
 }
 
 // A unique id has the addresses of one NIC, and this process listens on its others only once it has joined itself.
-void RendezvousService::tell_listeners(const Id128& nonce, FrameSession& connection, Told& told) {
+void RendezvousService::tell_listeners(const Id128& key, FrameSession& connection, Told& told) {
   std::string listeners = encode_addresses(server_->listeners_for(connection.peer()));
   if (told.listeners == listeners) return;
   connection.send(kRendezvousListeners,
-                  rendezvous_signature(kRendezvousListeners, nonce, told.random, sha256(listeners)) + listeners);
+                  rendezvous_signature(kRendezvousListeners, key, told.random, sha256(listeners)) + listeners);
   told.listeners = std::move(listeners);
 }
 
 // A refusal leaves the session as it is: a process without the secret must not be able to fail a start.
-std::optional<JoinRequest> RendezvousService::admit(const Id128& nonce, const Id128& challenge,
+std::optional<JoinRequest> RendezvousService::admit(const Id128& nonce, Id128& key, const Id128& challenge,
                                                     const std::shared_ptr<FrameSession>& connection,
                                                     const Frame& frame) {
   auto request = JoinRequest::decode(signed_message(frame.payload));
@@ -170,13 +167,26 @@ std::optional<JoinRequest> RendezvousService::admit(const Id128& nonce, const Id
     connection->drop();
     return std::nullopt;
   }
-  if (!has_valid_signature(kRendezvousJoin, nonce, challenge, frame.payload)) {
+  if (secrets_.empty()) secrets_.push_back(settings::join_secret());
+  const std::string digest = sha256(signed_message(frame.payload));
+  const auto has_signed = [&](const std::string& secret) {
+    key = join_key(nonce, secret);
+    return digests_equal(std::string_view(frame.payload).substr(0, kSignatureBytes),
+                         rendezvous_signature(kRendezvousJoin, key, challenge, digest));
+  };
+  // A fresh id has the secret under which it was made, and another id that of the ranks who wait.
+  const auto expected = std::ranges::find_if(secrets_, [&](const std::string& secret) {
+    return (request->kind == IdKind::Fresh || !secret.empty()) && sessions_.contains(join_key(nonce, secret));
+  });
+  const std::string& likeliest = expected == secrets_.end() ? secrets_.front() : *expected;
+  if (expected == secrets_.end() ? std::ranges::none_of(secrets_, has_signed) : !has_signed(*expected)) {
     const std::string reason =
         "rank " + std::to_string(request->rank) + " at " + connection->peer().to_string() +
-        " was refused: " + secret_mismatch(request->has_secret) + "; give all ranks of a job the same value" +
+        " was refused: " + secret_mismatch(request->has_secret, !likeliest.empty()) +
+        "; give all ranks of a job the same value" +
         (request->kind == IdKind::Fixed && request->job != job_name() ? ", and each job its own NCCL_COMM_ID" : "");
     THESEUS_WARN(reason);
-    refusals_.push_back({nonce, reason});
+    refusals_.push_back({join_key(nonce, likeliest), reason});
     if (refusals_.size() > kMaxNotes) refusals_.pop_front();
     connection->send(kRendezvousError, encode_rendezvous_error(Status::usage(reason)));
     connection->drop();
@@ -190,17 +200,17 @@ std::optional<JoinRequest> RendezvousService::admit(const Id128& nonce, const Id
   return std::move(request).value();
 }
 
-RendezvousService::SessionPointer RendezvousService::find_session(const Id128& nonce, const JoinRequest& request) {
-  if (const auto found = sessions_.find(nonce); found != sessions_.end()) {
+RendezvousService::SessionPointer RendezvousService::find_session(const Id128& key, const JoinRequest& request) {
+  if (const auto found = sessions_.find(key); found != sessions_.end()) {
     SessionPointer session = found->second;
     if (!session->derived || !session->told.contains(request.rank)) return session;
-    forget(nonce, session);  // this rank knows of the failure, and begins another attempt
+    forget(key, session);  // this rank knows of the failure, and begins another attempt
   }
   if (request.kind == IdKind::Fresh || derived_sessions_ >= kMaxDerivedSessions) return nullptr;
   auto session = std::make_shared<Session>();
   session->derived = true;
   ++derived_sessions_;
-  sessions_[nonce] = session;
+  sessions_[key] = session;
   return session;
 }
 
@@ -213,20 +223,15 @@ Status RendezvousService::check_join(const Session& session, const JoinRequest& 
                          std::to_string(first.ranks) + ", " + name_of(request) + " says " +
                          std::to_string(request.ranks));
   }
-  if (const auto other = session.joiners.find(request.rank); other != session.joiners.end()) {
+  if (const auto other = session.joiners.find(request.rank); other != session.joiners.end() && !request.may_restart) {
     return Status::usage("rank " + std::to_string(request.rank) + " joined twice: from " + other->second.request.label +
                          " and from " + request.label + "; each rank needs its own number");
-  }
-  if (request.must_agree != first.must_agree) {
-    const auto [theirs, ours] = first_difference(first.must_agree, request.must_agree);
-    return Status::usage("settings differ that have to be equal on all ranks: " + name_of(first) + " has " + theirs +
-                         ", " + name_of(request) + " has " + ours);
   }
   return {};
 }
 
-void RendezvousService::join(const Id128& nonce, const std::shared_ptr<FrameSession>& connection, JoinRequest request) {
-  const SessionPointer session = find_session(nonce, request);
+void RendezvousService::join(const Id128& key, const std::shared_ptr<FrameSession>& connection, JoinRequest request) {
+  const SessionPointer session = find_session(key, request);
   if (session == nullptr) {
     return send_error(connection, Status::usage("the process that answers for this unique id does not know it: it is "
                                                 "stale, of another job; get a new one with ncclGetUniqueId"));
@@ -246,26 +251,45 @@ void RendezvousService::join(const Id128& nonce, const std::shared_ptr<FrameSess
   if (!request.failure.ok()) {
     session->told.insert(request.rank);
     const Status failure = Status::remote(name_of(request) + " could not start: " + request.failure.message());
-    fail_and_remember(nonce, session, failure, request.timeout);
+    fail_and_remember(key, session, failure, request.timeout);
     return send_error(connection, request.failure);
   }
   if (const Status wrong = check_join(*session, request); !wrong.ok()) {
     send_error(connection, wrong);
     session->told.insert(request.rank);
-    return fail_and_remember(nonce, session, wrong, request.timeout);
+    return fail_and_remember(key, session, wrong, request.timeout);
   }
   THESEUS_INFO(kLogBootstrap, "%s of %d joined", name_of(request).c_str(), request.ranks);
   const double timeout = request.timeout;
   const double allowed = request.allowed;
   const auto ranks = static_cast<size_t>(request.ranks);
   const int rank = request.rank;
+  if (const auto former = session->joiners.extract(rank)) {
+    session->replaced = "rank " + std::to_string(rank) + " joined twice, and its newer process (" + request.label +
+                        ") has taken the place of the older (" + former.mapped().request.label +
+                        "); each rank needs its own number";
+    send_error(former.mapped().connection, Status::usage(session->replaced));
+  }
+  session->vacated.erase(rank);
   session->joiners.emplace(rank, Joiner{connection, std::move(request)});
-  if (session->joiners.size() == ranks) return complete(nonce, session);
-  limit_time(nonce, session, timeout, allowed);
+  if (session->joiners.size() == ranks) return complete(key, session);
+  limit_time(key, session, timeout, allowed);
+  await_restarts(key, session, ranks);
+}
+
+// Limits the wait once only ranks are missing that have been here, since most of those never come back.
+void RendezvousService::await_restarts(const Id128& key, const SessionPointer& session, size_t ranks) {
+  EventLoop& loop = server_->loop();
+  if (session->restart_timer != 0) loop.remove_timer(std::exchange(session->restart_timer, 0));
+  if (session->joiners.size() + session->vacated.size() < ranks) return;
+  session->restart_timer = loop.add_timer(settings::heartbeat_timeout(), [this, key, session] {
+    fail(key, session,
+         Status::remote(session->vacated.begin()->second + ", and has not come back (THESEUS_HEARTBEAT_TIMEOUT)"));
+  });
 }
 
 // The most impatient joiner's timeout counts.
-void RendezvousService::limit_time(const Id128& nonce, const SessionPointer& session, double timeout, double allowed) {
+void RendezvousService::limit_time(const Id128& key, const SessionPointer& session, double timeout, double allowed) {
   const double bounded = std::min(timeout, kMaxWaitSeconds);
   const uint64_t deadline = now_ns() + static_cast<uint64_t>(bounded * 1e9);
   if (deadline >= session->deadline_ns) return;
@@ -273,11 +297,12 @@ void RendezvousService::limit_time(const Id128& nonce, const SessionPointer& ses
   EventLoop& loop = server_->loop();
   if (session->timer != 0) loop.remove_timer(session->timer);
   session->timer = loop.add_timer(
-      bounded, [this, nonce, session, allowed] { fail(nonce, session, timeout_of(nonce, *session, allowed)); });
+      bounded, [this, key, session, allowed] { fail(key, session, timeout_of(key, *session, allowed)); });
 }
 
 // Names the missing ranks, and what may have kept them out.
-Status RendezvousService::timeout_of(const Id128& nonce, const Session& session, double allowed) const {
+Status RendezvousService::timeout_of(const Id128& key, const Session& session, double allowed) const {
+  if (session.joiners.empty()) return Status::remote(session.vacated.begin()->second);
   const JoinRequest& first = session.joiners.begin()->second.request;
   std::string missing;
   int count = 0;
@@ -290,34 +315,36 @@ Status RendezvousService::timeout_of(const Id128& nonce, const Session& session,
   std::snprintf(seconds, sizeof seconds, allowed < 100 ? "%.3g" : "%.0f", allowed);
   std::string message = (count == 1 ? "rank " : "ranks ") + missing + " of " + std::to_string(first.ranks) +
                         " did not join within " + seconds + " s (THESEUS_INIT_TIMEOUT, or the caller's own timeout)";
+  if (!session.vacated.empty()) message += "; " + session.vacated.begin()->second;
+  if (!session.replaced.empty()) message += "; " + session.replaced;
   const auto refusal =
-      std::find_if(refusals_.rbegin(), refusals_.rend(), [&](const Refusal& each) { return each.nonce == nonce; });
+      std::find_if(refusals_.rbegin(), refusals_.rend(), [&](const Refusal& each) { return each.key == key; });
   if (refusal != refusals_.rend()) message += "; " + refusal->reason;
   const auto other = std::find_if(jobs_.rbegin(), jobs_.rend(), [&](const auto& job) { return job != first.job; });
   if (first.kind == IdKind::Fixed && other != jobs_.rend()) message += "; " + other_job_note(*other, first.job);
   return Status::timeout(message);
 }
 
-void RendezvousService::complete(const Id128& nonce, const SessionPointer& session) {
+void RendezvousService::complete(const Id128& key, const SessionPointer& session) {
   RendezvousTable table{random_id(), {}};
   for (const auto& [rank, joiner] : session->joiners) table.blobs.push_back(joiner.request.blob);
   const auto shared = std::make_shared<const Frame>(Frame{kRendezvousTable, table.encode()});
   const std::string digest = sha256(shared->payload);
   const auto joiners = std::move(session->joiners);
-  end(nonce, session, State::Done);
+  end(key, session, State::Done);
   for (const auto& [rank, joiner] : joiners) {
     joiner.connection->send(kRendezvousSignature,
-                            rendezvous_signature(kRendezvousTable, nonce, joiner.request.random, digest));
+                            rendezvous_signature(kRendezvousTable, key, joiner.request.random, digest));
     joiner.connection->send(shared);
     joiner.connection->close(std::min(joiner.request.timeout, kMaxWaitSeconds));  // the rank may be paused
   }
 }
 
-void RendezvousService::fail(const Id128& nonce, const SessionPointer& session, const Status& failure) {
+void RendezvousService::fail(const Id128& key, const SessionPointer& session, const Status& failure) {
   THESEUS_WARN(failure.message());
   session->failure = failure;
   const auto joiners = std::move(session->joiners);
-  end(nonce, session, State::Failed);
+  end(key, session, State::Failed);
   for (const auto& [rank, joiner] : joiners) {
     session->told.insert(rank);
     send_error(joiner.connection, failure);
@@ -325,14 +352,14 @@ void RendezvousService::fail(const Id128& nonce, const SessionPointer& session, 
 }
 
 // A derived id is forgotten when it fails, but ranks that join within `seconds` still get the reason.
-void RendezvousService::fail_and_remember(const Id128& nonce, const SessionPointer& session, const Status& failure,
+void RendezvousService::fail_and_remember(const Id128& key, const SessionPointer& session, const Status& failure,
                                           double seconds) {
-  fail(nonce, session, failure);
+  fail(key, session, failure);
   if (!session->derived) return;
-  sessions_[nonce] = session;
+  sessions_[key] = session;
   ++derived_sessions_;
   session->timer =
-      server_->loop().add_timer(std::min(seconds, kMaxWaitSeconds), [this, nonce, session] { forget(nonce, session); });
+      server_->loop().add_timer(std::min(seconds, kMaxWaitSeconds), [this, key, session] { forget(key, session); });
 }
 
 // The missing ranks cannot connect until these connections are closed; then they get the reason.
@@ -340,37 +367,43 @@ void RendezvousService::fail_waiting_sessions(const Status& cause) {
   const Status failure(cause.code(), "the process that serves this communicator's start (pid " +
                                          std::to_string(getpid()) + "): " + cause.message());
   const auto sessions = sessions_;  // failing changes the table
-  for (const auto& [nonce, session] : sessions) {
+  for (const auto& [key, session] : sessions) {
     if (session->joiners.empty()) continue;
-    fail_and_remember(nonce, session, failure, session->joiners.begin()->second.request.timeout);
+    fail_and_remember(key, session, failure, session->joiners.begin()->second.request.timeout);
   }
 }
 
-// Stops the session's timer. A derived id may be used again from then on.
-void RendezvousService::forget(const Id128& nonce, const SessionPointer& session) {
-  if (session->timer != 0) server_->loop().remove_timer(session->timer);
-  session->timer = 0;
+// Stops the session's timers. A derived id may be used again from then on.
+void RendezvousService::forget(const Id128& key, const SessionPointer& session) {
+  for (EventLoop::TimerId* timer : {&session->timer, &session->restart_timer}) {
+    if (*timer != 0) server_->loop().remove_timer(std::exchange(*timer, 0));
+  }
   if (!session->derived) return;
-  sessions_.erase(nonce);
+  sessions_.erase(key);
   --derived_sessions_;
 }
 
-void RendezvousService::left(const Id128& nonce, const FrameSession* connection, const std::string& how) {
-  const auto found = sessions_.find(nonce);
+void RendezvousService::left(const Id128& key, const FrameSession* connection, const std::string& how) {
+  const auto found = sessions_.find(key);
   if (found == sessions_.end()) return;
   const SessionPointer session = found->second;
   const auto joiner =
       std::ranges::find(session->joiners, connection, [](const auto& each) { return each.second.connection.get(); });
   if (joiner == session->joiners.end()) return;
-  const std::string name = name_of(joiner->second.request);
+  const JoinRequest request = std::move(joiner->second.request);
+  const std::string why = name_of(request) + " " + how + " while the communicator was being built";
   session->joiners.erase(joiner);
-  fail(nonce, session, Status::remote(name + " " + how + " while the communicator was being built"));
+  // Rank 0 hands out the id, so its next attempt has another.
+  if (!request.may_restart || request.rank == 0) return fail(key, session, Status::remote(why));
+  session->vacated[request.rank] = why;
+  await_restarts(key, session, static_cast<size_t>(request.ranks));
 }
 
-void RendezvousService::end(const Id128& nonce, const SessionPointer& session, State state) {
+void RendezvousService::end(const Id128& key, const SessionPointer& session, State state) {
   session->state = state;
   session->joiners.clear();
-  forget(nonce, session);
+  session->vacated.clear();
+  forget(key, session);
 }
 
 }  // namespace theseus

@@ -30,12 +30,14 @@ class RendezvousService {
 
   ProcessServer& server() { return *server_; }
 
-  // From now on ranks may join under `nonce`, once.
-  void expect(const Id128& nonce);
-  // Whether the start under `nonce` has failed here, and some of its `ranks` have not been notified yet.
-  bool has_ranks_to_tell(const Id128& nonce, int ranks);
-  // How many ranks wait under `nonce`.
-  size_t joined(const Id128& nonce);
+  // A communicator of this process has this secret. Each `key` below is a join_key().
+  void know_secret(const std::string& secret);
+  // From now on ranks may join under `key`, once.
+  void expect(const Id128& key);
+  // Whether the start under `key` has failed here, and some of its `ranks` have not been notified yet.
+  bool has_ranks_to_tell(const Id128& key, int ranks);
+  // How many ranks wait under `key`.
+  size_t joined(const Id128& key);
 
  private:
   struct Joiner {
@@ -49,6 +51,9 @@ class RendezvousService {
     Status failure;
     std::set<int> told;  // ranks that have received `failure`
     std::map<int, Joiner> joiners;
+    std::map<int, std::string> vacated;  // by rank: how its last process has left
+    std::string replaced;                // the last seat that was taken from a running process, for messages
+    EventLoop::TimerId restart_timer = 0;
     EventLoop::TimerId timer = 0;
     uint64_t deadline_ns = UINT64_MAX;
   };
@@ -59,33 +64,35 @@ class RendezvousService {
     std::optional<std::string> listeners;
   };
   struct Refusal {
-    Id128 nonce;
+    Id128 key;
     std::string reason;
   };
 
   explicit RendezvousService(ProcessServer* server) : server_(server) {}
   void accept(const Hello& hello, Socket socket);
-  void tell_listeners(const Id128& nonce, FrameSession& connection, Told& told);
-  std::optional<JoinRequest> admit(const Id128& nonce, const Id128& challenge,
+  void tell_listeners(const Id128& key, FrameSession& connection, Told& told);
+  std::optional<JoinRequest> admit(const Id128& nonce, Id128& key, const Id128& challenge,
                                    const std::shared_ptr<FrameSession>& connection, const Frame& frame);
-  void join(const Id128& nonce, const std::shared_ptr<FrameSession>& connection, JoinRequest request);
-  SessionPointer find_session(const Id128& nonce, const JoinRequest& request);
+  void join(const Id128& key, const std::shared_ptr<FrameSession>& connection, JoinRequest request);
+  SessionPointer find_session(const Id128& key, const JoinRequest& request);
   static Status check_join(const Session& session, const JoinRequest& request);
-  void limit_time(const Id128& nonce, const SessionPointer& session, double timeout, double allowed);
-  Status timeout_of(const Id128& nonce, const Session& session, double allowed) const;
-  void complete(const Id128& nonce, const SessionPointer& session);
-  void fail(const Id128& nonce, const SessionPointer& session, const Status& failure);
-  void fail_and_remember(const Id128& nonce, const SessionPointer& session, const Status& failure, double seconds);
+  void await_restarts(const Id128& key, const SessionPointer& session, size_t ranks);
+  void limit_time(const Id128& key, const SessionPointer& session, double timeout, double allowed);
+  Status timeout_of(const Id128& key, const Session& session, double allowed) const;
+  void complete(const Id128& key, const SessionPointer& session);
+  void fail(const Id128& key, const SessionPointer& session, const Status& failure);
+  void fail_and_remember(const Id128& key, const SessionPointer& session, const Status& failure, double seconds);
   void fail_waiting_sessions(const Status& cause);
-  void forget(const Id128& nonce, const SessionPointer& session);
-  void left(const Id128& nonce, const FrameSession* connection, const std::string& how);
-  void end(const Id128& nonce, const SessionPointer& session, State state);
+  void forget(const Id128& key, const SessionPointer& session);
+  void left(const Id128& key, const FrameSession* connection, const std::string& how);
+  void end(const Id128& key, const SessionPointer& session, State state);
 
   ProcessServer* server_;
   // The watch thread alone touches what follows.
   std::unordered_map<Id128, SessionPointer> sessions_;
   std::list<Id128> expected_;  // registered ids, oldest first: the memory of used ids is bounded
   size_t derived_sessions_ = 0;
+  std::deque<std::string> secrets_;  // the last one used comes first
   // The newest few of each, to explain a timeout.
   std::deque<Refusal> refusals_;
   std::deque<std::string> jobs_;  // that joined by NCCL_COMM_ID

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 
-#include "base/env.h"
 #include "base/sha256.h"
 #include "base/wire.h"
 
@@ -50,7 +49,7 @@ std::string JoinRequest::encode() const {
   WireWriter writer;
   writer.number(rank).number(ranks).number(static_cast<uint32_t>(kind)).number(random.high).number(random.low);
   writer.number(static_cast<uint8_t>(has_secret)).number(timeout).number(allowed);
-  writer.text(bounded_text(label)).text(bounded_text(job)).text(must_agree).text(blob);
+  writer.text(bounded_text(label)).text(bounded_text(job)).number(may_restart).text(blob);
   writer.text(encode_addresses(listeners));
   write_outcome(writer, failure);
   return writer.take();
@@ -68,7 +67,7 @@ Result<JoinRequest> JoinRequest::decode(std::string_view bytes) {
   request.allowed = reader.number<double>();
   request.label = reader.text();
   request.job = reader.text();
-  request.must_agree = reader.text();
+  request.may_restart = reader.flag();
   request.blob = reader.text();
   Result<std::vector<Address>> listeners = decode_addresses(reader.text());
   if (listeners.ok()) request.listeners = std::move(*listeners);
@@ -110,21 +109,24 @@ Status decode_rendezvous_error(std::string_view bytes) {
   return status;
 }
 
-std::string rendezvous_signature(RendezvousFrame type, const Id128& nonce, const Id128& random,
-                                 std::string_view digest) {
+Id128 join_key(const Id128& nonce, const std::string& secret) {
+  return secret.empty() ? nonce : derive_id(nonce, "join secret " + secret);
+}
+
+std::string rendezvous_signature(RendezvousFrame type, const Id128& key, const Id128& random, std::string_view digest) {
   WireWriter covered;
-  covered.text("theseus rendezvous").number(static_cast<uint32_t>(type)).number(nonce.high).number(nonce.low);
+  covered.text("theseus rendezvous").number(static_cast<uint32_t>(type));
   covered.number(random.high).number(random.low).text(digest);
-  return hmac_sha256(settings::join_secret(), covered.take());
+  return hmac_sha256(WireWriter().number(key.high).number(key.low).take(), covered.take());
 }
 
 std::string_view signed_message(std::string_view payload) {
   return payload.substr(std::min(payload.size(), kSignatureBytes));
 }
 
-bool has_valid_signature(RendezvousFrame type, const Id128& nonce, const Id128& random, std::string_view payload) {
+bool has_valid_signature(RendezvousFrame type, const Id128& key, const Id128& random, std::string_view payload) {
   return digests_equal(payload.substr(0, kSignatureBytes),
-                       rendezvous_signature(type, nonce, random, sha256(signed_message(payload))));
+                       rendezvous_signature(type, key, random, sha256(signed_message(payload))));
 }
 
 }  // namespace theseus

@@ -25,9 +25,9 @@ struct ServiceSession::Shared {
     changed.notify_all();
   }
 
-  void on_frame(const Frame& frame, const Id128& nonce, const Id128& random) {
+  void on_frame(const Frame& frame, const Id128& key, const Id128& random) {
     if (frame.type != kRendezvousListeners) return take(frame);
-    if (!has_valid_signature(kRendezvousListeners, nonce, random, frame.payload)) return;
+    if (!has_valid_signature(kRendezvousListeners, key, random, frame.payload)) return;
     admitted = true;
     const Result<std::vector<Address>> listeners = decode_addresses(signed_message(frame.payload));
     if (listeners.ok() && ++listings <= kMostListings) session->add_addresses(*listeners);
@@ -42,7 +42,8 @@ struct ServiceSession::Shared {
 };
 
 ServiceSession::ServiceSession(ProcessServer& server, const Hello& hello, Socket socket,
-                               const std::vector<Address>& addresses, const Id128& random, size_t max_frame_bytes)
+                               const std::vector<Address>& addresses, const Id128& key, const Id128& random,
+                               size_t max_frame_bytes)
     : loop_(server.loop()), shared_(std::make_shared<Shared>()) {
   FrameSession::Options options;
   options.addresses = {socket.remote_address()};
@@ -50,9 +51,7 @@ ServiceSession::ServiceSession(ProcessServer& server, const Hello& hello, Socket
   options.max_frame_bytes = max_frame_bytes;
   options.max_kept_bytes = SIZE_MAX;
   options.timeout = settings::heartbeat_timeout();
-  options.on_frame = [shared = shared_, nonce = hello.communicator, random](const Frame& frame) {
-    shared->on_frame(frame, nonce, random);
-  };
+  options.on_frame = [shared = shared_, key, random](const Frame& frame) { shared->on_frame(frame, key, random); };
   options.on_heartbeat = [] {};
   options.on_end = [shared = shared_](FrameSession::End, const std::string& why) { shared->take(Status::remote(why)); };
   loop_.run([&] { shared_->session = FrameSession::dial(server, hello, std::move(socket), std::move(options)); });

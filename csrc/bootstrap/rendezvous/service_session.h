@@ -18,7 +18,7 @@ class ServiceSession {
  public:
   // `socket` has sent `hello`. `addresses`: where the service listens. `random`: that of the rank's request.
   ServiceSession(ProcessServer& server, const Hello& hello, Socket socket, const std::vector<Address>& addresses,
-                 const Id128& random, size_t max_frame_bytes);
+                 const Id128& key, const Id128& random, size_t max_frame_bytes);
   ~ServiceSession();
   ServiceSession(const ServiceSession&) = delete;
   ServiceSession& operator=(const ServiceSession&) = delete;

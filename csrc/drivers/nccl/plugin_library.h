@@ -8,7 +8,7 @@
 #include <memory>
 #include <string>
 
-#include "base/env_file.h"
+#include "base/settings/file.h"
 
 namespace theseus::nccl {
 

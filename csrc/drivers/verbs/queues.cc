@@ -235,7 +235,11 @@ Status QueuePair::post_receives(uint32_t count) {
 uint32_t immediate_of(const abi::Completion& completion) { return ntohl(completion.immediate); }
 
 Status failure_of(const abi::Completion& completion) {
-  return Status::remote(library()->wc_status_str(completion.status));
+  constexpr int kRetriesExceeded = 12;  // IBV_WC_RETRY_EXC_ERR
+  std::string text = library()->wc_status_str(completion.status);
+  if (static_cast<int>(completion.status) == kRetriesExceeded)
+    text += " (if only large messages fail, a switch likely has an MTU of 1500, below the ports')";
+  return Status::remote(text);
 }
 
 }  // namespace theseus::verbs

@@ -251,7 +251,7 @@ class CudaEngine final : public StreamEngine {
 
   P2pLinks::Exchange exchange() const {
     return [this](const std::string& text) {
-      return parts_.control.exchange(text, Deadline::after(settings::init_timeout()));
+      return parts_.control.exchange(text, Deadline::after(parts_.team.settings.init_timeout()));
     };
   }
 

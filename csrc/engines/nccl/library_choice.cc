@@ -6,6 +6,7 @@
 
 #include "base/env.h"
 #include "base/notice.h"
+#include "base/os/hanging_disk.h"
 #include "drivers/nccl/library.h"
 #include "engines/nccl/verdict.h"
 #include "transport/rail_map.h"
@@ -62,16 +63,19 @@ std::string rank_and_host(std::span<const Peer> peers, size_t rank) {
   return "rank " + std::to_string(rank) + " on " + peers[rank].host_name;
 }
 
-GpuOffer gpu_offer(const cuda::DeviceInfo& gpu, bool needed, bool reads_verdict) {
+GpuOffer gpu_offer(const cuda::DeviceInfo& gpu, const CommSettings& settings, bool needed, bool reads_verdict) {
   const Result<nccl::Library>& real = nccl::Library::get();
-  reads_verdict |= !real.ok() || settings::tune() == "on" || !setting_that_needs_kernels().empty();
-  const std::optional<CheckVerdict> verdict = reads_verdict ? read_verdict(gpu) : std::nullopt;
+  reads_verdict |= !real.ok() || settings.tune() == "on" || settings.deterministic() != "0";
+  const std::optional<CheckVerdict> verdict = reads_verdict ? unless_disk_hangs([gpu, path = verdict_path(gpu)] {
+                                                                return read_verdict(gpu, path);
+                                                              }).value_or(std::nullopt)
+                                                            : std::nullopt;
   return {.made = true,
           .needed = needed,
           .passed = !reads_verdict || (verdict.has_value() && verdict->passed),
           .failure = verdict.has_value() ? verdict->reason : "",
           .nccl_version = real.ok() ? real->version() : 0,
-          .tunes = settings::tune() == "on" && settings::adapt() != "off",
+          .tunes = settings.tune() == "on" && settings.adapt() != "off",
           .announced = announced_libraries().load()};
 }
 
@@ -80,8 +84,9 @@ bool all_want_real_network(std::span<const Peer> peers) {
          summary_of(topology_of({peers.begin(), peers.end()})).hosts > 1;
 }
 
-std::string setting_that_needs_kernels() {
-  return settings::deterministic() == "0" ? "" : "THESEUS_DETERMINISTIC is set";
+std::string setting_that_needs_kernels(std::span<const Peer> peers) {
+  const auto takes_any_order = [](const Peer& peer) { return peer.wanted.deterministic == "0"; };
+  return std::ranges::all_of(peers, takes_any_order) ? "" : "THESEUS_DETERMINISTIC is set";
 }
 
 LibraryChoice choose_library(std::span<const Peer> peers, const std::string& need) {
@@ -98,7 +103,7 @@ LibraryChoice choose_library(std::span<const Peer> peers, const std::string& nee
   // A need can arise while the job runs, too late for a check.
   const std::string refusal = missing_pass(peers, /*only_failures=*/!need.empty());
   if (!refusal.empty()) return {GpuLibrary::Nccl, refusal};
-  if (all_want_real_network(peers) && setting_that_needs_kernels().empty()) {
+  if (all_want_real_network(peers) && setting_that_needs_kernels(peers).empty()) {
     return {GpuLibrary::Nccl,
             "THESEUS_NET is nccl, or Theseus cannot use the RDMA devices (THESEUS_NET=verbs says why)"};
   }

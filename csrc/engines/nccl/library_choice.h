@@ -16,7 +16,7 @@ std::string rank_and_host(std::span<const Peer> peers, size_t rank);
 // What this process can do on one of its GPUs. Loads the real NCCL, and nothing of this library's GPU path. The
 // check's verdict is on a disk that may hang, so it is read only with `reads_verdict`, or if kernels may run from the
 // start.
-GpuOffer gpu_offer(const cuda::DeviceInfo& gpu, bool needed, bool reads_verdict);
+GpuOffer gpu_offer(const cuda::DeviceInfo& gpu, const CommSettings& settings, bool needed, bool reads_verdict);
 
 struct LibraryChoice {
   GpuLibrary library = GpuLibrary::None;
@@ -24,7 +24,7 @@ struct LibraryChoice {
 };
 
 // The setting that cannot do without this library's kernels, as a clause; empty: none.
-std::string setting_that_needs_kernels();
+std::string setting_that_needs_kernels(std::span<const Peer> peers);
 
 // Unless a rank needs its GPU, ranks that share one are taken for a host program, since NCCL does not allow that.
 // `need`: what cannot do without this library's kernels, as a clause; empty: nothing.

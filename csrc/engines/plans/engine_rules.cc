@@ -2,15 +2,14 @@
 
 #include <strings.h>
 
-#include <mutex>
 #include <set>
 #include <sstream>
 #include <string>
 #include <utility>
 
 #include "base/collective_name.h"
-#include "base/env.h"
 #include "base/notice.h"
+#include "base/settings/file.h"
 #include "schedule/places.h"
 
 namespace theseus {
@@ -24,39 +23,32 @@ constexpr Operations kForwardable = kReductions | only(Collective::AllGather) | 
                                     only(Collective::AllToAll) | only(Collective::Gather) | only(Collective::Scatter) |
                                     only(Collective::SendRecv);
 
-// NCCL adds in an order of its own.
-Operations kept_operations() { return settings::deterministic() != "0" ? kReductions : 0; }
-
 Operations operations_named(const std::string& word) {
   if (strcasecmp(word.c_str(), "all") == 0) return kForwardable;
   const std::optional<Collective> named = collective_named(word);
   if (named.has_value() && contains(kForwardable, *named)) return only(*named);
-  warn_of_setting("THESEUS_FALLBACK: '" + word + "' is not an operation: expected e.g. AllReduce, SendRecv or all");
+  warn_of_setting_once("THESEUS_FALLBACK: '" + word +
+                       "' is not an operation: expected e.g. AllReduce, SendRecv or all");
   return 0;
 }
 
 }  // namespace
 
-Operations fallback_operations() {
-  static std::mutex mutex;
-  static std::pair<std::string, Operations> parsed_for;  // so that it warns once, not at each communicator
-  static Operations operations = 0;
-  const std::lock_guard lock(mutex);
-  const std::pair now(settings::fallback(), kept_operations());
-  if (std::exchange(parsed_for, now) == now) return operations;
-  operations = 0;
-  std::istringstream words(now.first);
+Operations fallback_operations(const CommSettings& settings) {
+  Operations operations = 0;
+  std::istringstream words(settings.fallback());
   for (std::string word; std::getline(words, word, ',');) {
-    if (!word.empty()) operations |= operations_named(word);
+    if (!trimmed(word).empty()) operations |= operations_named(trimmed(word));
   }
-  if ((operations & now.second) != 0) {
-    warn_of_setting(
-        "THESEUS_FALLBACK is ignored for reductions: the real NCCL does not add in the order of THESEUS_DETERMINISTIC");
-  }
-  return operations &= ~now.second;
+  if (settings.deterministic() == "0" || (operations & kReductions) == 0) return operations;
+  warn_of_setting_once(
+      "THESEUS_FALLBACK is ignored for reductions: the real NCCL does not add in the order of THESEUS_DETERMINISTIC");
+  return operations & ~kReductions;
 }
 
-Operations network_operations() { return kForwardable & ~kept_operations(); }
+Operations network_operations(bool is_deterministic) {
+  return is_deterministic ? kForwardable & ~kReductions : kForwardable;
+}
 
 bool has_shared_process(const Team& team) {
   std::set<std::pair<uint64_t, uint64_t>> processes;
@@ -68,7 +60,7 @@ Result<bool> EngineRules::needs_nccl(const CheckedCollective& collective) const 
   const CollectiveCall& call = collective.call;
   const bool forwarded_here = forwards(call.collective, call.on_gpu);
   if (!call.on_gpu && !forwarded_here) return false;
-  const bool needs_plan = call.plan != 0 || (is_reducing(call.collective) && settings::deterministic() != "0");
+  const bool needs_plan = call.plan != 0 || (is_reducing(call.collective) && is_deterministic);
   if (call.on_gpu && library == GpuLibrary::Nccl) {
     if (!needs_plan) return true;
     return Status::usage(std::string(call.plan != 0 ? "a loaded plan" : "a reduction under THESEUS_DETERMINISTIC") +

@@ -17,9 +17,9 @@ inline bool contains(Operations operations, Collective collective) {
 }
 
 // Those that THESEUS_FALLBACK names. Warns of words that it must ignore.
-Operations fallback_operations();
+Operations fallback_operations(const CommSettings& settings);
 // Those of a communicator between hosts that has the real NCCL's network (THESEUS_NET).
-Operations network_operations();
+Operations network_operations(bool is_deterministic);
 
 // Whether some process has several ranks. One thread may then drive them, and cannot wait for all of them at once.
 bool has_shared_process(const Team& team);
@@ -29,6 +29,7 @@ struct EngineRules {
   Operations forwarded = 0;
   bool follows_buffers = false;     // then only calls on GPU memory are forwarded
   std::string library_reason = {};  // as in Team
+  bool is_deterministic = false;
 
   // An error: the call needs kernels that the communicator does not have.
   Result<bool> needs_nccl(const CheckedCollective& collective) const;

@@ -109,7 +109,7 @@ Status read_own_part(const std::string& file, const Team& team, LoadedPlan& desc
 
 Result<LoadedPlan> load_plan_file(const std::string& file, const Team& team, RankControl& control, PlanStore& store,
                                   const std::function<Status(const Plan&)>& check_runs) {
-  const Deadline deadline = Deadline::after(settings::init_timeout());
+  const Deadline deadline = Deadline::after(team.settings.init_timeout());
   WireWriter offer;
   offer.number(kOffer).number(static_cast<uint64_t>(file.size())).number(hash_bytes(file.data(), file.size()));
   Result<std::vector<std::string>> offers = control.exchange(offer.take(), deadline);

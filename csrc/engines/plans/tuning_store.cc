@@ -13,6 +13,7 @@
 #include "base/env.h"
 #include "base/notice.h"
 #include "base/os/fd.h"
+#include "base/os/hanging_disk.h"
 #include "base/os/per_process.h"
 #include "hot_swap/succession.h"
 
@@ -64,6 +65,20 @@ Result<size_t> tuning_file_size(const Fd& file) {
   return static_cast<size_t>(info.st_size);
 }
 
+Status tuning_file_hangs() { return Status::system("its file system does not answer"); }
+
+Result<std::string> read_tuning_file(const std::string& path) {
+  const Fd file(open(path.c_str(), O_RDONLY | O_CLOEXEC | O_NONBLOCK));
+  if (!file.valid() && errno == ENOENT) return std::string(tuning_header());
+  if (!file.valid()) return Status::from_errno("cannot read it", errno);
+  const Result<size_t> size = tuning_file_size(file);
+  if (!size.ok()) return size.status();
+  std::string text(*size, '\0');
+  const ssize_t got = pread(file.get(), text.data(), text.size(), 0);
+  if (got != static_cast<ssize_t>(text.size())) return Status::from_errno("cannot read it", got < 0 ? errno : EIO);
+  return text;
+}
+
 // One write, so that the lines of several communicators and jobs do not mix.
 Status append_tuning_line(const std::string& path, std::string line) {
   const Fd file(open(path.c_str(), O_RDWR | O_APPEND | O_CREAT | O_CLOEXEC | O_NONBLOCK, 0666));
@@ -84,7 +99,7 @@ Status append_tuning_line(const std::string& path, std::string line) {
 }  // namespace
 
 TuningStore::TuningStore(const Team& team)
-    : path_(team.rank == 0 ? settings::tune_file() : ""),
+    : path_(team.rank == 0 ? team.settings.tune_file() : ""),
       shape_(shape_name(team.topology, team.peers[0].device + (team.library == GpuLibrary::Both ? "+nccl" : ""),
                         team.links->slot_bytes())) {
   if (const Status status = path_.empty() ? Status() : read(); !status.ok()) give_up(status);
@@ -92,14 +107,9 @@ TuningStore::TuningStore(const Team& team)
 }
 
 Status TuningStore::read() {
-  const Fd file(open(path_.c_str(), O_RDONLY | O_CLOEXEC | O_NONBLOCK));
-  if (!file.valid()) return errno == ENOENT ? Status() : Status::from_errno("cannot read it", errno);
-  const Result<size_t> size = tuning_file_size(file);
-  if (!size.ok()) return size.status();
-  std::string text(*size, '\0');
-  const ssize_t got = pread(file.get(), text.data(), text.size(), 0);
-  if (got != static_cast<ssize_t>(text.size())) return Status::from_errno("cannot read it", got < 0 ? errno : EIO);
-  return take(text);
+  const Result<std::string> text =
+      unless_disk_hangs([path = path_] { return read_tuning_file(path); }).value_or(tuning_file_hangs());
+  return text.ok() ? take(*text) : text.status();
 }
 
 void TuningStore::give_up(const Status& why) {
@@ -139,7 +149,8 @@ void TuningStore::keep(Collective collective, uint64_t bytes, const Variant& var
   EarlierChoices::note(choice);
   const TunedChoice* const known = find(collective, bytes);
   if (path_.empty() || (known != nullptr && known->variant == variant)) return;
-  const Status status = append_tuning_line(path_, tuning_line(choice));
+  const auto append = [path = path_, line = tuning_line(choice)] { return append_tuning_line(path, line); };
+  const Status status = unless_disk_hangs(append).value_or(tuning_file_hangs());
   if (!status.ok()) give_up(status);
 }
 

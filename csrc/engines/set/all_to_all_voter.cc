@@ -71,7 +71,10 @@ Result<std::string> AllToAllVoter::vote(const CheckedAllToAllV& call) {
   DepartedRanks::AgreementWait wait;
   return path_.adaptation()->counts().vote(vote, pace_.patience_ns(), [&]() -> Result<bool> {
     THESEUS_TRY(parts.control.check_alive());
-    THESEUS_TRY(path_.adaptation()->check_paths(static_cast<double>(now_ns() - wait.since_ns) / 1e9));
+    const uint64_t waited_ns = now_ns() - wait.since_ns;
+    if (waited_ns > pace_.patience_ns())
+      THESEUS_TRY(parts.waiter.check_timeout(waited_ns - pace_.patience_ns(), "agreement"));
+    THESEUS_TRY(path_.adaptation()->check_paths(static_cast<double>(waited_ns) / 1e9));
     if (!parts.departed.any() || !parts.control.departures()->find(0).has_value()) return true;
     return !parts.departed.blocks_agreement(wait, {0}).has_value();
   });

@@ -29,7 +29,9 @@ bool all_adapt(const Team& team) {
 
 Status ContextSync::start(PlanCheck fits) {
   const Team& team = parts_.team;
-  if (team.ranks == 1 || !all_adapt(team)) return {};
+  if (team.links_jobs) hosts_ = ConnectedHosts::of_partners(team.peers, team.rank, parts_.control.departures());
+  if (team.ranks == 1 || team.links_jobs || !all_adapt(team)) return {};
+  hosts_ = ConnectedHosts::of_job(team.peers, parts_.control.departures());
   Result<std::shared_ptr<Adaptation>> started =
       Adaptation::start(team.id, team.rank, team.peers, team.topology, team.on_one_host() ? team.links.get() : nullptr,
                         std::move(fits), team.is_replaceable, has_nccl(team.library));
@@ -66,6 +68,7 @@ Result<bool> ContextSync::arrive(uint64_t position, uint64_t id) {
 }
 
 void ContextSync::finish() {
+  hosts_ = nullptr;
   if (adaptation_ == nullptr) return;
   const Deadline deadline = Deadline::after(settings::heartbeat_timeout());
   DepartedRanks::AgreementWait wait;

@@ -6,6 +6,7 @@
 
 #include "engines/comm_parts.h"
 #include "hot_swap/adaptation.h"
+#include "hot_swap/connected_hosts.h"
 
 namespace theseus {
 
@@ -13,7 +14,7 @@ class ContextSync {
  public:
   explicit ContextSync(const CommParts& parts) : parts_(parts) {}
 
-  // Starts the adaptation if there are several ranks and all of them adapt (THESEUS_ADAPT).
+  // Starts the adaptation if there are several ranks of one job, and all of them adapt (THESEUS_ADAPT).
   Status start(PlanCheck fits);
   // Null where schedules do not change.
   const std::shared_ptr<Adaptation>& adaptation() const { return adaptation_; }
@@ -31,6 +32,7 @@ class ContextSync {
  private:
   const CommParts parts_;
   std::shared_ptr<Adaptation> adaptation_;
+  std::shared_ptr<ConnectedHosts> hosts_;
 };
 
 }  // namespace theseus

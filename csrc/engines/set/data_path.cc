@@ -17,7 +17,7 @@ namespace {
 Lowering lowering_for(const Team& team, bool on_host) {
   constexpr int kMostRanksForHpds = 8;
   const bool is_level = team.on_one_host() && team.ranks <= kMostRanksForHpds;
-  const std::string wanted = settings::scheduling();
+  const std::string& wanted = team.agreed.scheduling;
   if (!on_host) {
     static std::once_flag warned;
     const auto warn = [] {
@@ -29,7 +29,8 @@ Lowering lowering_for(const Team& team, bool on_host) {
   return wanted == "hpds" || (wanted == "auto" && is_level) ? Lowering::Hpds : Lowering::PerConnection;
 }
 
-void warn_if_order_overrules(Forced forced, const Topology& topology) {
+void warn_if_order_overrules(const AgreedSettings& agreed, const Topology& topology) {
+  Forced forced = agreed.forced;
   std::string overruled;
   for (const Collective collective : {Collective::AllReduce, Collective::ReduceScatter, Collective::Reduce}) {
     const auto is_set_aside = [&](FixedOrder fixed_order) {
@@ -40,29 +41,21 @@ void warn_if_order_overrules(Forced forced, const Topology& topology) {
       overruled += (overruled.empty() ? "" : ", ") + std::string(name_of(collective));
   }
   if (overruled.empty()) return;
-  static std::once_flag warned;
-  std::call_once(warned, warn_of_setting,
-                 "THESEUS_ALGO=" + settings::algo() + " is ignored for " + overruled +
-                     ": it allows no algorithm that adds in the order of THESEUS_DETERMINISTIC on these hosts; "
-                     "theseus explain lists those that do");
+  warn_of_setting_once(agreed.algo + " is ignored for " + overruled +
+                       ": it allows no algorithm that adds in the order of THESEUS_DETERMINISTIC on these hosts; "
+                       "theseus explain lists those that do");
 }
 
-// THESEUS_ALGO is equal on all ranks, so only rank 0 warns of a wrong one.
 Forced forced_algorithms(const Team& team) {
-  const Result<Forced> parsed = parse_algo(settings::algo());
-  static std::once_flag warned;
-  if (!parsed.ok() && team.rank == 0) {
-    std::call_once(warned, warn_of_setting, parsed.status().message() + "; the policy picks instead");
-  }
-  Forced forced = parsed.ok() ? *parsed : Forced{};
+  Forced forced = team.agreed.forced;
   forced.fixed_order = team.topology.fixed_order;
-  if (forced.fixed_order != FixedOrder::None && team.rank == 0) warn_if_order_overrules(forced, team.topology);
+  if (forced.fixed_order != FixedOrder::None && team.rank == 0) warn_if_order_overrules(team.agreed, team.topology);
   return forced;
 }
 
-void warn_of_idle_tuner(bool tunes, bool adapts) {
-  const bool only_file = !tunes && !settings::tune_file().empty();
-  if (!only_file && (!tunes || adapts)) return;
+void warn_of_idle_tuner(const Team& team, bool adapts) {
+  const bool only_file = team.settings.tune() != "on" && !team.settings.tune_file().empty();
+  if (!only_file && (!team.tunes || adapts)) return;
   static std::once_flag warned;
   std::call_once(warned, warn_user,
                  only_file ? "THESEUS_TUNE_FILE has no effect without THESEUS_TUNE=1"
@@ -88,7 +81,7 @@ Request request_of_proof(DueProof due, const Request& call) {
   return request;
 }
 
-size_t resource_budget() { return static_cast<size_t>(settings::resource_bytes()); }
+size_t resource_budget(const Team& team) { return static_cast<size_t>(team.settings.resource_bytes()); }
 
 }  // namespace
 
@@ -100,12 +93,12 @@ DataPath::DataPath(const Team& team, const SharedParts& shared)
       plans_(std::make_unique<PlanStore>(team)) {}
 
 void DataPath::open_on_host(bool host_memory) {
-  engine_ = make_host_engine(parts_, *plans_, resource_budget(), HostBufferCheck(host_memory));
+  engine_ = make_host_engine(parts_, *plans_, resource_budget(parts_.team), HostBufferCheck(host_memory));
 }
 
 Status DataPath::open_on_gpu(cuda::Driver& driver, int device, const Deadline& deadline) {
   Result<std::unique_ptr<StreamEngine>> opened =
-      open_cuda_engine(parts_, *plans_, resource_budget(), driver, device, deadline);
+      open_cuda_engine(parts_, *plans_, resource_budget(parts_.team), driver, device, deadline);
   if (!opened.ok()) return opened.status();
   streams_ = opened->get();
   engine_ = std::move(*opened);
@@ -120,7 +113,7 @@ Status DataPath::start(const std::string& name, std::unique_ptr<TuningStore> tun
   THESEUS_TRY(context_.start(streams_ == nullptr ? nullptr : streams_->size_check()));
   const std::shared_ptr<Adaptation>& adaptation = context_.adaptation();
   if (adaptation != nullptr) plans_->use_context(*adaptation);
-  if (team.rank == 0 && team.ranks > 1) warn_of_idle_tuner(team.tunes, adaptation != nullptr);
+  if (team.rank == 0 && team.ranks > 1) warn_of_idle_tuner(team, adaptation != nullptr);
   telemetry_.start(Trace::open(team.rank, name.empty() ? team.id.to_string().substr(0, 8) : name),
                    has_agent() ? RankReport::start(team.id, name, team.rank, team.topology, adaptation) : nullptr);
   PlanSelector::Settings selection{std::move(forced), lowering_for(team, streams_ == nullptr), std::move(tuning),

@@ -15,6 +15,7 @@
 #include "drivers/nccl/library.h"
 #include "engines/device_driver.h"
 #include "engines/nccl/library_choice.h"
+#include "engines/plans/engine_rules.h"
 #include "hot_swap/job_log.h"
 #include "hot_swap/job_name.h"
 #include "transport/gpu/ipc_blocks.h"
@@ -43,20 +44,31 @@ bool wants_real_nccl(const cuda::Driver& driver, const Peer& self) {
 }
 
 int block_limit(const CommConfig& config) {
-  const int64_t own = std::max(config.max_blocks, 0), set = std::max<int64_t>(settings::max_ctas(), 0);
+  const int64_t own = std::max(config.max_blocks, 0), set = std::max<int64_t>(config.settings.max_ctas(), 0);
   return static_cast<int>(own > 0 && set > 0 ? std::min(own, set) : own + set);
 }
 
 int max_blocks(const CommConfig& config) {
-  const auto at_least = std::max<int64_t>({config.min_blocks, settings::min_ctas(), settings::min_nchannels()});
+  const auto at_least =
+      std::max<int64_t>({config.min_blocks, config.settings.min_ctas(), config.settings.min_nchannels()});
   int64_t at_most = kMaxGpuBlocks;
-  for (const int64_t bound : {int64_t{block_limit(config)}, settings::max_nchannels()}) {
+  for (const int64_t bound : {int64_t{block_limit(config)}, config.settings.max_nchannels()}) {
     if (bound > 0) at_most = std::min(at_most, bound);
   }
   return static_cast<int>(std::min(std::max<int64_t>(at_least, kDefaultGpuBlocks), at_most));
 }
 
 }  // namespace
+
+WantedSettings wanted_settings(const CommConfig& config) {
+  const CommSettings& own = config.settings;
+  return {.algo = own.algo(),
+          .algo_variable = own.given_as("THESEUS_ALGO"),
+          .scheduling = own.scheduling(),
+          .deterministic = own.deterministic(),
+          .fallback = config.forwards ? fallback_operations(own) : 0,
+          .tunes = own.tune() == "on"};
+}
 
 bool offers_gpu(const CommConfig& config) {
   if (config.host_memory || config.device < 0 || config.gpu_use == GpuUse::AtFirstBuffer || !follows_buffers()) {
@@ -73,7 +85,7 @@ Status describe_gpu(const CommConfig& config, Peer& self) {
   // A program on host memory may give any number as its GPU.
   if (!info.ok()) return offers && config.gpu_use != GpuUse::Found ? Status() : info.status();
   if (offers) {
-    self.offer = gpu_offer(*info, config.gpu_use != GpuUse::IfInUse, config.needs_kernels);
+    self.offer = gpu_offer(*info, config.settings, config.gpu_use != GpuUse::IfInUse, config.needs_kernels);
     self.offer.shares_memory = shares_gpu_memory(**driver, config.device);
   } else {
     self.device = (*driver)->emulated() ? "cuda-emu" : "cuda";
@@ -97,8 +109,8 @@ Result<Peer> describe_self(const CommConfig& config) {
   self.domain = sharing_domain();
   self.network = network_identity();
   self.host_name = host_name();
-  self.job = job_name_of_process().text;
-  if (self.job.empty()) self.job = settings::job_id();
+  describe_job(self);
+  self.wanted = wanted_settings(config);
   self.process = process_id();
   self.pid = getpid();
   self.pid_namespace = pid_namespace();
@@ -109,14 +121,14 @@ Result<Peer> describe_self(const CommConfig& config) {
   self.patience = config.patience;
   THESEUS_TRY(describe_nics(self));
   self.memory_tag = SharedMemory::process_tag();
-  self.slot_bytes = static_cast<uint32_t>(std::clamp<int64_t>(settings::slot_bytes(), 0, 64 << 20));
-  self.slots = static_cast<uint32_t>(settings::slots());
+  self.slot_bytes = static_cast<uint32_t>(std::clamp<int64_t>(config.settings.slot_bytes(), 0, 64 << 20));
+  self.slots = static_cast<uint32_t>(config.settings.slots());
   self.shared_memory = settings::shm();
-  self.cross_memory = settings::cma() != "0";
+  self.cross_memory = config.settings.cma() != "0";
   self.core_mask = core_mask();
   self.core_quota = core_quota();
   self.probe = reinterpret_cast<uint64_t>(&process_id());
-  self.adapts = JobLog::wanted();
+  self.adapts = JobLog::wanted(config.settings);
   self.forwards = config.forwards;
   THESEUS_TRY(describe_gpu(config, self));
   return self;

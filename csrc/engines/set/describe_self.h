@@ -6,6 +6,8 @@
 
 namespace theseus {
 
+WantedSettings wanted_settings(const CommConfig& config);
+
 Result<Peer> describe_self(const CommConfig& config);
 // Fills in only what concerns the rank's GPU, which needs no network.
 Status describe_gpu(const CommConfig& config, Peer& self);

@@ -10,13 +10,27 @@
 #include "select/tuning/variant.h"
 
 namespace theseus {
+namespace {
+
+Status check_ranks_agree(const AgreedSettings& agreed, const CheckedCall& call, const DataPath& first) {
+  if (std::holds_alternative<const CheckedAllToAllV*>(call))
+    return agreed.check(Collective::AllToAllV, DataType::Uint8, RedOp::Sum);
+  const auto* const collective = std::get_if<const CheckedCollective*>(&call);
+  if (collective == nullptr) return {};
+  const CollectiveCall& its = (*collective)->call;
+  Status status = agreed.check(its.collective, its.type, (*collective)->op.op);
+  // A barrier is an all-reduce whose algorithm nobody has asked for.
+  return status.ok() || its.recv == first.engine().barrier_call().recv ? Status() : status;
+}
+
+}  // namespace
 
 EngineSet::EngineSet(std::array<Team, 2>& teams, const SharedParts& shared, const CommConfig& config)
     : teams_(teams),
       shared_(shared),
       config_(config),
       follows_buffers_(!config.host_memory && theseus::follows_buffers()),
-      named_(config.forwards ? fallback_operations() : 0),
+      named_(config.forwards ? fallback_operations(config.settings) : 0),
       unchecked_(follows_buffers_ ? 0 : named_),
       caller_device_(config.caller_device) {}
 
@@ -73,6 +87,7 @@ Result<Request> EngineSet::select_on_nccl(const CheckedCall& call, DataPath& pat
 
 Result<Request> EngineSet::select(const CheckedCall& call) {
   THESEUS_TRY(shared_.state.usable());
+  THESEUS_TRY(check_ranks_agree(team().agreed, call, *first_path()));
   const Result<bool> on_nccl = needs_nccl(call);
   if (!on_nccl.ok()) return on_nccl.status();
   if (votes_on(is_on_gpu(call))) {

@@ -21,22 +21,49 @@ bool has_offers(const std::vector<Peer>& peers) {
   return std::ranges::any_of(peers, [](const Peer& peer) { return peer.offer.made; });
 }
 
-void warn_of_real_network() {
-  if (settings::deterministic() != "0") {
+void warn_of_real_network(bool is_deterministic) {
+  if (is_deterministic) {
     warn_user(
         "with THESEUS_DETERMINISTIC, reductions between hosts use TCP; only other operations go to the real NCCL");
   }
   THESEUS_WARN("communicators of several hosts run on the real NCCL, without healing; THESEUS_NET=tcp keeps them here");
 }
 
-// `named`: by THESEUS_FALLBACK on this rank.
-Operations forwarded_operations(const Team& team, Operations named) {
+// Each rank's NCCL reads its own environment, and does not compare it with the others'.
+void warn_of_unequal_nccl_algo(const std::vector<Peer>& peers) {
+  const auto algo_of = [](const Peer& peer) {
+    return peer.wanted.algo_variable == "NCCL_ALGO" ? lower_case(peer.wanted.algo) : "";
+  };
+  const auto other = std::ranges::find_if(peers, [&](const Peer& peer) { return algo_of(peer) != algo_of(peers[0]); });
+  if (other == peers.end()) return;
+  warn_of_setting_once("rank 0 has NCCL_ALGO='" + algo_of(peers[0]) + "' and rank " +
+                       std::to_string(other - peers.begin()) + " has '" + algo_of(*other) +
+                       "'; the real NCCL may hang in the calls for which they differ");
+}
+
+// Collective. A rank that has not asked for kernels itself has not read the verdict of its GPU's check.
+Status share_verdicts(std::vector<Peer>& peers, int rank, CommConfig config, RankControl& control,
+                      const Deadline& deadline) {
+  Peer own = peers[static_cast<size_t>(rank)];
+  config.needs_kernels = true;
+  const Status described = describe_gpu(config, own);
+  const std::string failure = !described.ok() ? described.message() : own.offer.passed ? "" : own.offer.failure;
+  const Result<std::vector<std::string>> all = control.exchange(failure, deadline);
+  for (size_t each = 0; all.ok() && each < all->size(); ++each) {
+    if ((*all)[each].empty()) continue;
+    peers[each].offer.passed = false;
+    peers[each].offer.failure = (*all)[each];
+  }
+  return all.status();
+}
+
+Operations forwarded_operations(const Team& team) {
   const bool all_forward = std::ranges::all_of(team.peers, &Peer::forwards);
   const bool can_use_network = has_offers(team.peers) ? team.library == GpuLibrary::Both : all_forward;
-  if (team.ranks == 1 || !can_use_network || !all_want_real_network(team.peers)) return all_forward ? named : 0;
+  if (team.ranks == 1 || !can_use_network || !all_want_real_network(team.peers)) return team.agreed.fallback;
   static std::once_flag warned;
-  if (!has_offers(team.peers)) std::call_once(warned, warn_of_real_network);
-  return network_operations();
+  if (!has_offers(team.peers)) std::call_once(warned, warn_of_real_network, team.agreed.is_deterministic());
+  return network_operations(team.agreed.is_deterministic());
 }
 
 }  // namespace
@@ -45,8 +72,9 @@ Deadline join_deadline(const CommConfig& config) {
   if (config.init_timeout > 0) return Deadline::after(config.init_timeout);
   // NCCL waits without a limit, and its programs rely on that while one rank prepares a data set.
   const bool replaces_nccl = config.forwards && offers_gpu(config) && nccl::Library::get().ok();
-  return replaces_nccl && !is_set("THESEUS_INIT_TIMEOUT") ? Deadline::never()
-                                                          : Deadline::after(settings::init_timeout());
+  return replaces_nccl && config.settings.given_as("THESEUS_INIT_TIMEOUT").empty()
+             ? Deadline::never()
+             : Deadline::after(config.settings.init_timeout());
 }
 
 Status run_starts(const std::vector<EngineStart>& starts) {
@@ -107,6 +135,7 @@ Result<std::vector<Peer>*> EngineSet::gpu_records(Team& team, const CommConfig& 
   if (team.ranks > 1) return &team.peers;
   Peer& own = alone.emplace_back();
   own.host_name = host_name();
+  own.wanted = wanted_settings(config);
   if (offers_gpu(config)) THESEUS_TRY(describe_gpu(config, own));
   return &alone;
 }
@@ -126,9 +155,13 @@ Result<std::unique_ptr<RealComm>> EngineSet::choose_library(Team& team, const Co
   const Result<std::vector<Peer>*> records = gpu_records(team, config, alone);
   if (!records.ok()) return records.status();
   std::vector<Peer>& peers = **records;
-  const std::string need = plan_files_.empty() ? setting_that_needs_kernels() : kPlanIsLoaded;
+  const std::string need = plan_files_.empty() ? setting_that_needs_kernels(peers) : kPlanIsLoaded;
   std::unique_ptr<RealComm> derived = std::move(derived_nccl_);
   if (!has_offers(peers)) return std::unique_ptr<RealComm>();
+  const auto takes_any_order = [](const Peer& peer) { return peer.wanted.deterministic == "0"; };
+  if (team.agreed.is_deterministic() && std::ranges::any_of(peers, takes_any_order)) {
+    THESEUS_TRY(share_verdicts(peers, team.rank, config, shared_.control, deadline));
+  }
   Result<std::unique_ptr<RealComm>> real =
       GpuJoin(team, peers, std::move(derived), need)
           .start(shared_.control, nccl_join(), shared_.state.until_failed(deadline));
@@ -141,6 +174,9 @@ Result<std::unique_ptr<RealComm>> EngineSet::choose_library(Team& team, const Co
 Status EngineSet::meet_again(const CommConfig& config, const Deadline& deadline) {
   Team& second = teams_[1] = Team();
   second.is_replaceable = team().is_replaceable;
+  second.settings = team().settings;
+  second.agreed = team().agreed;
+  second.links_jobs = team().links_jobs;
   second.rank = team().rank;
   second.ranks = team().ranks;
   second.id = derive_id(team().id, "second data path");
@@ -194,11 +230,13 @@ void EngineSet::add_nccl(std::unique_ptr<RealComm> comm) {
 
 // The last step of a start, once the team's data path is there.
 Status EngineSet::adopt_library(const Team& team, std::unique_ptr<RealComm> comm) {
+  if (comm != nullptr && team.rank == 0) warn_of_unequal_nccl_algo(team.peers);
   if (comm != nullptr) add_nccl(std::move(comm));
   DataPath& path = *path_for(/*on_gpu=*/true);
   nccl_adapts_ = has_nccl(team.library) && path.adaptation() != nullptr;
   if (nccl_adapts_) path.use_nccl();
-  rules_ = {team.library, forwarded_operations(team, named_), follows_buffers_, team.library_reason};
+  rules_ = {team.library, forwarded_operations(team), follows_buffers_, team.library_reason,
+            team.agreed.is_deterministic()};
   const bool sends_on_kernels = !has_nccl(team.library) && !rules_.forwards(Collective::SendRecv, /*on_gpu=*/true);
   votes_ = (nccl_adapts_ || sends_on_kernels) && summary_of(team.topology).hosts > 1 && path.use_votes(nccl_adapts_);
   voter_ = votes_ ? std::make_unique<AllToAllVoter>(path, nccl_adapts_ ? nccl() : nullptr) : nullptr;

@@ -51,7 +51,12 @@ Status EngineSet::start_kernels_for_schedule() {
   const Deadline until_failed = shared_.state.until_failed(Deadline::never());
   const bool is_idle = await_idle_gpu(device(), until_failed.at_most(start_patience_));
   const std::string place = is_idle ? std::to_string(shared_.next_request.load()) : "";
-  if (shared_.control.plane()->try_barrier(place, start_patience_, until_failed)) return start_kernels(need);
+  const double timeout = shared_.state.timeout();
+  const Deadline limit = timeout > 0 ? until_failed.at_most(2 * start_patience_ + timeout) : until_failed;
+  if (shared_.control.plane()->try_barrier(place, start_patience_, limit)) return start_kernels(need);
+  // The others may have had rank 0's answer, so this rank cannot go on with NCCL alone.
+  if (limit.expired() && !limit.cancelled())
+    return shared_.control.fail(limit.status("waiting for rank 0 to start Theseus's kernels (THESEUS_TIMEOUT)"));
   kernels_refused_ = start_patience_ >= kMostStartPatience;
   if (team().rank == 0) {
     warn_user(need +

@@ -4,12 +4,10 @@
 #include <mutex>
 #include <set>
 
-#include "base/env.h"
 #include "base/notice.h"
 #include "bootstrap/interfaces.h"
 #include "engines/device_driver.h"
 #include "ranks/peer_monitor.h"
-#include "schedule/fixed_order.h"
 #include "transport/process_nics.h"
 #include "transport/rail_map.h"
 
@@ -179,7 +177,7 @@ class PathSetup {
 
 void derive_topology(Team& team) {
   team.topology = topology_of(team.peers);
-  team.topology.fixed_order = fixed_order_of(settings::deterministic());
+  team.topology.fixed_order = team.agreed.forced.fixed_order;
 }
 
 void prepare_team(Team& team) {
@@ -187,7 +185,8 @@ void prepare_team(Team& team) {
     team.topology = single_host(1);
     return;
   }
-  team.tunes = settings::tune() == "on";
+  team.tunes = team.agreed.tunes && !team.links_jobs;
+  for (Peer& peer : team.peers) peer.offer.tunes &= team.tunes;
   separate_domains(team.peers);
   derive_topology(team);
 }

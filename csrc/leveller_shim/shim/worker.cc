@@ -16,8 +16,8 @@
 #include <thread>
 
 #include "base/clock.h"
-#include "base/env_file.h"
 #include "base/os/fork.h"
+#include "base/settings/file.h"
 
 namespace theseus::rdma {
 namespace {

@@ -102,10 +102,21 @@ struct HostPage::Share : std::enable_shared_from_this<HostPage::Share> {
     loop->watch(listener.fd(), EPOLLIN, [self = shared_from_this()](uint32_t) { self->hand_out(); });
   }
 
+  // While descriptors have run out, the listener stays readable.
+  void pause_listener() {
+    loop->change(listener.fd(), 0);
+    const auto timer = std::make_shared<EventLoop::TimerId>(0);
+    *timer = loop->add_timer(0.1, [self = shared_from_this(), timer] {
+      self->loop->remove_timer(*timer);
+      if (!self->closed) self->loop->change(self->listener.fd(), EPOLLIN);
+    });
+  }
+
   void hand_out() {
     if (closed) return;
     for (;;) {
       Result<Socket> follower = listener.accept(Deadline::after(0));
+      if (follower.status().code() == Code::SystemError) pause_listener();
       if (!follower.ok()) return;
       if (!follower->peer_is_same_user()) continue;
       if (!follower->send_descriptor(fd.get(), "P", 1, Deadline::after(0)).ok()) continue;

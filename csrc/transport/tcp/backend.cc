@@ -83,8 +83,10 @@ std::unique_ptr<SendConnection> TcpBackend::connect(const Route& route, size_t b
                     .rail = route.peer_rail,
                     .channel = route.channel,
                     .tag = route.generation};
-  return std::make_unique<TcpSendConnection>(route, TcpConnector(route, local, remote.on_link_of(local), hello,
-                                                                 timeout_seconds, static_cast<int>(buffer_bytes)));
+  return std::make_unique<TcpSendConnection>(
+      route,
+      TcpConnector(route, local, remote.on_link_of(local), hello, timeout_seconds, static_cast<int>(buffer_bytes)),
+      PathMtu(local, remote));
 }
 
 uint64_t TcpBackend::arrivals() const { return inbox_->arrivals(); }

@@ -9,6 +9,7 @@
 #include <sys/uio.h>
 
 #include <algorithm>
+#include <array>
 #include <cerrno>
 #include <cstddef>
 #include <cstring>
@@ -22,11 +23,30 @@ constexpr uint8_t kClosed = 7;        // TCP_CLOSE, whose header clashes with li
 constexpr int kTcpRtoMaxOption = 44;  // TCP_RTO_MAX_MS
 constexpr int kShortRtoMaxMs = 1000;  // as set_data_options() leaves it
 constexpr int kUsualRtoMaxMs = 120'000;
+constexpr uint32_t kPromptAnswerUs = 200'000;  // behind a longer queue, large packets may only be slow
+constexpr int kRetriesOfKeptConnection = 7;    // more than one that is replaced lives to see
 
 // False if the kernel is too old to fill in the first `needed` bytes.
 bool read_tcp_info(int fd, tcp_info* info, size_t needed) {
   socklen_t length = sizeof *info;
   return getsockopt(fd, IPPROTO_TCP, TCP_INFO, info, &length) == 0 && length >= needed;
+}
+
+// Whether the receiver has room for the next segment; false before Linux 5.4, whose headers lack tcpi_snd_wnd.
+bool is_window_open(int fd, const tcp_info& info) {
+  constexpr size_t kSendWindowWord = 57;
+  std::array<uint32_t, kSendWindowWord + 1> words{};
+  socklen_t length = sizeof words;
+  getsockopt(fd, IPPROTO_TCP, TCP_INFO, words.data(), &length);
+  return words.back() >= std::min(info.tcpi_notsent_bytes, info.tcpi_snd_mss);
+}
+
+// Whether the peer has answered the hello at once, but no full segment in so many retransmissions.
+bool drops_large_packets(int fd, const tcp_info& info, int retransmissions) {
+  int undelivered = 0;
+  return info.tcpi_retransmits >= retransmissions && info.tcpi_bytes_acked > sizeof(Hello) &&
+         info.tcpi_bytes_acked < info.tcpi_snd_mss && info.tcpi_rtt < kPromptAnswerUs &&
+         ioctl(fd, SIOCOUTQ, &undelivered) == 0 && undelivered > kSafeSegmentBytes;
 }
 
 // The parts of one system call. Adjacent ranges, such as a header and the payload behind it, become one part.
@@ -129,6 +149,9 @@ void TcpSendConnection::shut_down() {
 }
 
 void TcpSendConnection::abort() {
+  if (tcp_info info{}; read_tcp_info(socket_.fd(), &info, 0) && drops_large_packets(socket_.fd(), info, 2)) {
+    mtu_.on_black_hole(static_cast<int>(info.tcpi_pmtu));
+  }
   const linger reset{.l_onoff = 1, .l_linger = 0};
   if (socket_.valid()) setsockopt(socket_.fd(), SOL_SOCKET, SO_LINGER, &reset, sizeof reset);
 }
@@ -141,6 +164,11 @@ std::optional<uint64_t> TcpSendConnection::undelivered_bytes() {
   int bytes = 0;
   if (ioctl(socket_.fd(), SIOCOUTQ, &bytes) != 0) return std::nullopt;
   if (bytes == 0) fit_retry_interval(false);
+  if (mtu_.is_on_trial()) {
+    tcp_info info{};
+    if (read_tcp_info(socket_.fd(), &info, 0) && info.tcpi_bytes_acked > sizeof(Hello) + info.tcpi_snd_mss)
+      mtu_.on_delivery();
+  }
   return static_cast<uint64_t>(std::max(bytes, 0));
 }
 
@@ -151,9 +179,10 @@ bool TcpSendConnection::stalled_by_receiver() {
   if (!read_tcp_info(socket_.fd(), &info, offsetof(tcp_info, tcpi_notsent_bytes) + sizeof info.tcpi_notsent_bytes)) {
     return false;
   }
-  // Unanswered window probes mean that the network is at fault, not the receiver. A reset leaves bytes unsent too.
-  const bool stalled =
-      info.tcpi_unacked == 0 && info.tcpi_notsent_bytes > 0 && info.tcpi_probes <= 1 && info.tcpi_state != kClosed;
+  // Unanswered window probes mean that the network is at fault, not the receiver. A reset leaves bytes unsent too,
+  // and so does a packet filter or a queue of this host that drops them.
+  const bool stalled = info.tcpi_unacked == 0 && info.tcpi_notsent_bytes > 0 && info.tcpi_probes <= 1 &&
+                       info.tcpi_state != kClosed && !is_window_open(socket_.fd(), info);
   fit_retry_interval(stalled);
   return stalled;
 }
@@ -169,6 +198,8 @@ Status TcpSendConnection::status() {
 double TcpSendConnection::silent_seconds() {
   tcp_info info{};
   if (!read_tcp_info(socket_.fd(), &info, offsetof(tcp_info, tcpi_pmtu))) return 0;
+  if (drops_large_packets(socket_.fd(), info, kRetriesOfKeptConnection))
+    mtu_.warn_of_black_hole(static_cast<int>(info.tcpi_pmtu));
   // Probes take the place of retransmissions while the receiver has no room, or the own link is down.
   const bool unanswered = (info.tcpi_unacked > 0 && info.tcpi_retransmits > 0) || info.tcpi_probes > 1;
   return unanswered ? info.tcpi_last_ack_recv / 1e3 : 0;

@@ -6,13 +6,17 @@
 #include "bootstrap/socket.h"
 #include "transport/backend.h"
 #include "transport/connector.h"
+#include "transport/tcp/path_mtu.h"
 #include "transport/tcp/traffic_class.h"
 
 namespace theseus {
 
 class TcpSendConnection final : public SendConnection {
  public:
-  TcpSendConnection(const Route& route, TcpConnector connector) : route_(route), connector_(std::move(connector)) {}
+  TcpSendConnection(const Route& route, TcpConnector connector, PathMtu mtu)
+      : route_(route), connector_(std::move(connector)), mtu_(std::move(mtu)) {
+    connector_.limit_segments(mtu_.segment_bytes());
+  }
 
   Result<bool> establish() override;
   Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit) override;
@@ -40,6 +44,7 @@ class TcpSendConnection final : public SendConnection {
 
   const Route& route_;
   TcpConnector connector_;
+  PathMtu mtu_;
   Socket socket_;  // valid once the connection is open
   TrafficClass traffic_class_;
   Receipt receipt_;

@@ -12,7 +12,8 @@ set -euo pipefail
 
 export THESEUS_JOB_ID=$SLURM_JOB_NAME-$SLURM_JOB_ID
 export THESEUS_RECORD_DIR=$PWD/theseus-$SLURM_JOB_ID
-THESEUS_JOIN_SECRET=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')
+# Jobs that share a group need one secret, which they get from sbatch's environment.
+THESEUS_JOIN_SECRET=${THESEUS_JOIN_SECRET:-$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')}
 export THESEUS_JOIN_SECRET
 
 # A job that fails or reaches its time limit gets a report too. The exit status stays the job's.

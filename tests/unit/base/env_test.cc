@@ -200,6 +200,43 @@ TEST_F(Settings, EveryRowIsDocumentedOnce) {
   EXPECT_GT(seen.size(), 20u);
 }
 
+TEST_F(Settings, DurationsSizesAndPathsAreReadAsPeopleWriteThem) {
+  for (const char* text : {"5400", "5400s", "90m", "90 min", "1.5H", "1h30m", "01:30:00", "\"90m\"", "5.4e6ms"}) {
+    set("THESEUS_TIMEOUT", text);
+    EXPECT_EQ(described("THESEUS_TIMEOUT").value, "5400") << text;
+  }
+  set("THESEUS_INIT_TIMEOUT", "never");
+  EXPECT_EQ(settings::init_timeout(), 1e9);
+  set("THESEUS_NCCL_CHUNK_BYTES", "1.5 MiB");
+  EXPECT_EQ(settings::nccl_chunk_bytes(), 3 << 19);
+  for (const auto& [given, meant] : {std::pair("0", "off"), {"yes", ""}, {"./0", "./0"}, {"~/a", "/nonexistent/a"}}) {
+    set("THESEUS_RECORD_DIR", given);
+    EXPECT_EQ(settings::record_dir(), meant);
+  }
+  EXPECT_EQ(settings_warnings(), std::vector<std::string>());
+  set("THESEUS_STATE_DIR", "0");
+  EXPECT_TRUE(warned("not a path"));
+}
+
+TEST_F(Settings, WhatWouldDropAPromiseIsAnError) {
+  for (const auto& [name, value] : {std::pair("THESEUS_DETERMINISTIC", "trees"),
+                                    {"THESEUS_TIMEOUT", "1:30"},
+                                    {"THESEUS_TIMEOUT", "1h30"},
+                                    {"THESEUS_HEARTBEAT_TIMEOUT", "1ms"},
+                                    {"THESEUS_DETERMINSTIC", "1"},
+                                    {"THESUS_TIMEOUT", "5"},
+                                    {"THESEUS_JOIN_SECERT", "hunter2"}}) {
+    set(name, value);
+    const std::string message = CommSettings::take().status().message();
+    EXPECT_TRUE(message.starts_with(name)) << name << ": " << message;
+    EXPECT_EQ(message.find("hunter2"), std::string::npos);
+    unsetenv(name);
+    EXPECT_TRUE(CommSettings::take().status().ok());
+  }
+  set("THESEUS_SLOTS", "many");
+  EXPECT_TRUE(CommSettings::take().status().ok());
+}
+
 TEST(Rates, UnitsOfBitsAndBytes) {
   EXPECT_EQ(parse_rate("200Mbit").value(), 25e6);
   EXPECT_EQ(parse_rate("1Gbit").value(), 125e6);

@@ -45,7 +45,6 @@ JoinRequest valid_request() {
   request.kind = IdKind::Derived;
   request.timeout = request.allowed = 60;
   request.label = "host h, pid 1";
-  request.must_agree = "A=1;B=2";
   request.blob = "blob";
   return request;
 }
@@ -156,7 +155,6 @@ Status after_a_reset_of_a_rank_with(const Address& listener) {
   Joining joining(decode_unique_id(id)->nonce);
   JoinRequest request = valid_request();
   request.ranks = 3;
-  request.must_agree.clear();
   request.listeners = {listener};
   const std::string join = joining.signed_join(request.encode());
   EXPECT_TRUE(joining.socket.send_all(join.data(), join.size(), patience()));

@@ -98,14 +98,32 @@ TEST(Rendezvous, DifferentNumbersOfRanksAreNamed) {
   }
 }
 
-TEST(Rendezvous, DifferentSettingsAreNamed) {
+TEST(Rendezvous, EachIdHasItsOwnSecret) {
+  const UniqueId own = create_fresh_unique_id("", "own").value();
+  const UniqueId shared = create_fresh_unique_id("", "shared").value();
+  const auto join = [](const UniqueId& id, const char* secret) {
+    return rendezvous(id, 0, 1, "", Deadline::after(30), {secret});
+  };
+  expect_failure(join(own, "shared"), Code::InvalidUsage, "THESEUS_JOIN_SECRET differs");
+  expect_failure(join(own, ""), Code::InvalidUsage, "has no THESEUS_JOIN_SECRET");
+  EXPECT_TRUE(join(own, "own").ok());
+  EXPECT_TRUE(join(shared, "shared").ok());
+}
+
+TEST(Rendezvous, TheNewestProcessTakesASeat) {
   const UniqueId id = fresh_id();
-  run_ranks(2, [&](int rank) {
-    const auto result = rendezvous(id, rank, 2, "", Deadline::after(30),
-                                   std::string("THESEUS_SLOTS=8;THESEUS_ALGO=") + (rank == 0 ? "ring" : "tree"));
-    expect_failure(result, Code::InvalidUsage, "THESEUS_ALGO=ring");
-    expect_failure(result, Code::InvalidUsage, "THESEUS_ALGO=tree");
-    EXPECT_EQ(result.status().message().find("SLOTS"), std::string::npos);
+  const auto join = [&](int rank, const char* blob) {
+    return rendezvous(id, rank, 2, blob, Deadline::after(30), {.may_restart = true});
+  };
+  run_ranks(2, [&](int caller) {
+    if (caller == 1) {
+      EXPECT_TRUE(
+          eventually([&] { return RendezvousService::get().value()->joined(decode_unique_id(id)->nonce) == 1; }));
+      EXPECT_TRUE(join(1, "new").ok());
+      return;
+    }
+    expect_failure(join(1, "old"), Code::InvalidUsage, "has taken the place");
+    EXPECT_EQ(join(0, "first").value().blobs, (std::vector<std::string>{"first", "new"}));
   });
 }
 

@@ -106,6 +106,15 @@ def test_an_address_that_resolves_late_is_waited_for(
         ask(replace(first, rank=1, address="never.test", deadline=time.monotonic()))
 
 
+def test_a_rank_may_end_and_come_back(pool, first):
+    three = replace(first, ranks=3)
+    served = pool.submit(serve, three, lambda: ID)
+    with connect(first) as probe, socket.socket() as ended:
+        id_exchange._request(replace(three, rank=1), ended, probe.getpeername())
+        id_exchange._read_answer(three, ended)
+    assert [*pool.map(ask, (replace(three, rank=rank) for rank in (1, 2))), served.result()] == [ID] * 3
+
+
 def test_a_second_rank_0_fails_both(pool: ThreadPoolExecutor, first: Exchange) -> None:
     """Or two jobs without names would share out their ranks at random."""
     served = pool.submit(serve, first, lambda: ID)

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 from theseus_py.agent.ipc.call_times import is_call_times, read_call_times
 from theseus_py.agent.ipc.calls import CallWatch
+from theseus_py.agent.ipc.connected import Connected, read_connected
 from theseus_py.agent.ipc.reports import Reports
 from theseus_py.agent.ipc.standing import Standing, read_standing
 from theseus_py.agent.ipc.waits import is_waits, read_waits
@@ -36,6 +37,8 @@ __all__ = ["Client", "Handler", "Server", "bind"]
 
 _MAX_CLIENTS = 4096
 _MAX_QUEUED = 128 << 20
+_HELLO_SECONDS = 10.0
+_PAUSE_SECONDS = 0.1
 
 
 class Client:
@@ -59,6 +62,7 @@ class Client:
         self.waits: list[dict[str, Any]] = []
         self.call_times: deque[bytes] = deque(maxlen=64)  # reports that the meter has not taken
         self.standing: Standing | None = None
+        self.connected = Connected()
         self.reported_trouble = ("", "")
         self.appends: deque[tuple[int, bytes, int | None]] = deque()  # not yet examined: ticket, record, descriptor
 
@@ -178,11 +182,16 @@ class Server:
             Kind.QUERY: self._query,
             Kind.REPORT: self._report,
             Kind.STANDING: self._standing,
+            Kind.CONNECTED: self._connected,
             Kind.KEPT_LOG: self._kept_log,
             Kind.CALL_PAGE: self._call_page,
             Kind.FORMER_LOG: self._former_log,
         }
-        asyncio.get_running_loop().add_reader(listener, self._accept)
+        self._listen()
+
+    def _listen(self) -> None:
+        if self._listener.fileno() >= 0:
+            asyncio.get_running_loop().add_reader(self._listener, self._accept)
 
     def close(self) -> None:
         asyncio.get_running_loop().remove_reader(self._listener)
@@ -196,10 +205,15 @@ class Server:
         return [client for client in self.clients if client.greeted and client.role == Role.RANK]
 
     def _accept(self) -> None:
+        loop = asyncio.get_running_loop()
         for _ in range(64):
             try:
                 connection, _address = self._listener.accept()
-            except OSError:
+            except BlockingIOError:
+                return
+            except OSError:  # while descriptors have run out, the listener stays readable
+                loop.remove_reader(self._listener)
+                loop.call_later(_PAUSE_SECONDS, self._listen)
                 return
             connection.setblocking(False)
             if not peer_is_same_user(connection) or len(self.clients) >= _MAX_CLIENTS:
@@ -208,7 +222,13 @@ class Server:
             client = Client(connection)
             self.clients.add(client)
             reader = FrameReader(LONGEST_REQUEST)
-            asyncio.get_running_loop().add_reader(connection, self._read, client, connection, reader)
+            loop.add_reader(connection, self._read, client, connection, reader)
+            loop.call_later(_HELLO_SECONDS, self._drop_if_silent, client, reader)
+
+    def _drop_if_silent(self, client: Client, reader: FrameReader) -> None:
+        if client.is_open and not client.greeted:
+            reader.close()
+            self._drop(client)
 
     def _read(self, client: Client, connection: socket.socket, reader: FrameReader) -> None:
         try:
@@ -292,6 +312,9 @@ class Server:
     def _standing(self, client: Client, frame: Frame) -> None:
         if client.role == Role.RANK:
             client.standing = read_standing(frame.payload)
+
+    def _connected(self, client: Client, frame: Frame) -> None:
+        client.connected = read_connected(frame.payload)
 
     def _kept_log(self, client: Client, frame: Frame) -> None:
         if client.role == Role.RANK and frame.descriptor is not None:

@@ -17,6 +17,7 @@ sides check the other's user id (SO_PEERCRED) before anything else.
     ANSWER   <-  u64 ticket, text JSON
     REPORT   ->  a rank's statistics (reports.py, waits.py); not answered
     STANDING ->  how far a rank's process follows the log: standing.py
+    CONNECTED -> the hosts of the process's living communicators: connected.py
     KEPT_LOG ->  the descriptor of the log that an earlier agent gave the process: recovery.py
     FORMER_LOG -> text folder of the plans, with the descriptor of the log of the process's former job name: carry.py
     CALL_PAGE -> the descriptor of the process's call page (calls.py), and optionally u32 the highest type of
@@ -83,6 +84,7 @@ class Kind(enum.IntEnum):
     FORMER_LOG = 14
     NEWS = 15
     DIAGNOSIS = 16
+    CONNECTED = 17
 
 
 class Role(enum.IntEnum):

@@ -33,6 +33,7 @@ from theseus_common.secure_channel import (
 __all__ = ["LONGEST_FRAME", "Address", "Channel", "Kind", "ProbeEnd", "key_of", "listen_sockets"]
 
 _log = logging.getLogger(__name__)
+_SEGMENT_BYTES = 1220
 LONGEST_FRAME = 8 << 20
 _PROTOCOL = Protocol(
     name="Theseus agent",
@@ -112,6 +113,19 @@ def listen_sockets(addresses: Sequence[str], port: int) -> list[socket.socket]:
         with contextlib.suppress(OSError):  # the port that the first address got is taken on another one
             return _listen_all(addresses, port)
     return _listen_all(addresses, port)
+
+
+async def _connect(ip: str, port: int) -> socket.socket:
+    """Connects with segments that fit the least MTU of IPv6, since a path may drop larger ones without a word."""
+    family, _, _, _, where = socket.getaddrinfo(ip, port, flags=socket.AI_NUMERICHOST)[0]
+    with contextlib.ExitStack() as opened:
+        connection = opened.enter_context(socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP))
+        connection.setblocking(False)
+        with contextlib.suppress(OSError):
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _SEGMENT_BYTES)
+        await asyncio.get_running_loop().sock_connect(connection, where)
+        opened.pop_all()
+    return connection
 
 
 def _listen_all(addresses: Sequence[str], port: int) -> list[socket.socket]:
@@ -298,7 +312,7 @@ class Channel:
                 dial.cancel()
 
     async def _dial(self, host: str, ip: str, port: int) -> _Link:
-        reader, writer = await asyncio.open_connection(ip, port, limit=2 * LONGEST_FRAME)
+        reader, writer = await asyncio.open_connection(sock=await _connect(ip, port), limit=2 * LONGEST_FRAME)
         try:
             handshake = self._handshake(reader, writer)
             await handshake.connect(name=self._host.encode())

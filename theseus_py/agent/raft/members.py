@@ -3,9 +3,9 @@
 Each communicator reports its own hosts (csrc/hot_swap/membership.h), and agents merge all lists that they hear of. The
 merge is commutative, associative and idempotent, so all agents that communicators connect end with the same list.
 
-A host leaves when a communicator that had it is replaced by one without it (csrc/hot_swap/succession.h). Its *life*
-counts how often it has left and come back, so it is odd while the host is gone, and the merge takes the highest. Only a
-host's own agent brings it back.
+A host leaves when no living communicator connects it any more (census.py), or at once when a communicator that had it
+is replaced by one without it (csrc/hot_swap/succession.h). Its *life* counts how often it has left and come back, so it
+is odd while the host is gone, and the merge takes the highest. Only a host's own agent brings it back.
 
 Payload of MEMBERS, little-endian, `text` as in ipc/wire.py:
 
@@ -13,7 +13,8 @@ Payload of MEMBERS, little-endian, `text` as in ipc/wire.py:
     u64 when the secret was made, u64 when the order was made, u32 ranks, u32 ordered hosts,
     number x u32 version of the address; then, optionally,
     u64 when the ordering communicator replaced another, u32 number, number x (text host, u32 life),
-    u32 number, number x text host of the order
+    u32 number, number x text host of the order; then, optionally,
+    u64 number of the census, u32 number, number x text host that it has counted
 
 or a rank's notice of hosts that have left:
 
@@ -59,6 +60,8 @@ class Members:
     succeeded: int = 0  # when the ordering communicator took its place in a lineage; 0: it has none
     lives: tuple[tuple[str, int], ...] = ()  # sorted, of the hosts that have ever left
     whole_order: tuple[str, ...] = ()  # only while some of the ordered hosts are gone, who get their places back
+    census: int = 0  # the number of the latest; 0: there has been none
+    counted: frozenset[str] = frozenset()  # by that census, so far
 
     @classmethod
     def of(cls, secret: bytes, rows: list[tuple[str, str]]) -> Members:
@@ -82,12 +85,12 @@ class Members:
             if not 0 < count <= _MOST_HOSTS:
                 raise ValueError(f"a member list has 1 to {_MOST_HOSTS} hosts")
             members = cls.of(secret, [(reader.text(), reader.text()) for _ in range(count)])
-            if len(payload) == len(members._head().take()):
+            if reader.at_end:
                 return members
             made, order_made, ranks, ordered = reader.u64(), reader.u64(), reader.u32(), reader.u32()
             versions = tuple(reader.u32() for _ in range(count))
             members = cls(secret, members.rows, made, order_made, ranks, min(ordered, count), versions)
-            return members if len(payload) == len(members.encode()) else members._with_history(reader)
+            return members if reader.at_end else members._with_history(reader)
         except BadFrame as error:
             raise ValueError(f"invalid member list: {error}") from None
 
@@ -95,8 +98,12 @@ class Members:
         succeeded = reader.u64()
         lives = tuple(sorted({reader.text(): reader.u32() for _ in range(reader.u32())}.items()))
         order = tuple(reader.text() for _ in range(reader.u32()))
-        reader.end()
         members = replace(self, succeeded=succeeded, lives=lives, whole_order=order)
+        if not reader.at_end:
+            members = replace(
+                members, census=reader.u64(), counted=frozenset(reader.text() for _ in range(reader.u32()))
+            )
+        reader.end()
         if members.gone & members.hosts or len(set(order)) < len(order) or any(life > _MOST_LIVES for _, life in lives):
             raise BadFrame("its hosts contradict their history")
         return members
@@ -119,12 +126,16 @@ class Members:
         packer = self._head().u64(self.made).u64(self.order_made).u32(self.ranks).u32(self.ordered)
         for version in self.versions:
             packer.u32(version)
-        if self.succeeded or self.lives:
+        if self.succeeded or self.lives or self.census:
             packer.u64(self.succeeded).u32(len(self.lives))
             for host, life in self.lives:
                 packer.text(host).u32(life)
             packer.u32(len(self.whole_order))
             for host in self.whole_order:
+                packer.text(host)
+        if self.census:
+            packer.u64(self.census).u32(len(self.counted))
+            for host in sorted(self.counted):
                 packer.text(host)
         return packer.take()
 
@@ -152,7 +163,10 @@ class Members:
         newest = self._entries
         for host, entry in other._entries.items():
             newest[host] = max(newest.get(host, entry), entry)
-        return replace(ordering, secret=senior.secret, made=senior.made)._with_entries(newest)
+        census = max(self.census, other.census)
+        counted = frozenset(host for each in (self, other) if each.census == census for host in each.counted)
+        merged = replace(ordering, secret=senior.secret, made=senior.made, census=census, counted=counted)
+        return merged._with_entries(newest)
 
     def with_address(self, host: str, address: str) -> Members:
         """Returns a list in which a member, or a host that had left, has this address. It prevails over this one."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Hashable, Iterable
+from dataclasses import replace
 
+from theseus_py.agent.raft.census import Census
 from theseus_py.agent.raft.members import Members
 
 __all__ = ["Roster"]
@@ -22,6 +24,7 @@ class Roster:
         self._host = host
         self.merged: Members | None = None
         self.is_replaced = False
+        self._census = Census()
         self._sources: set[Hashable] = set()  # processes that are known to be of the merged list's job
 
     @property
@@ -46,7 +49,20 @@ class Roster:
         if self._host not in heard.hosts:
             _log.warning("ignoring a member list that does not include this host")
             return False
-        return self._merge(heard, address)
+        # Agents stay connected for a while after their communicators have ended, so their counts prove nothing.
+        return self._merge(replace(heard, census=0, counted=frozenset()), address)
+
+    def resume(self, kept: Members) -> None:
+        """Takes the list of an earlier agent. Any of its hosts may have left since."""
+        self.merged, self._census.connected = kept, kept.hosts
+
+    def count(self, now: float, connected: frozenset[str], *, is_calling: bool) -> bool:
+        """Takes a step of the census, and returns whether that has changed `merged`. Call it regularly."""
+        before = self.merged
+        if before is not None:
+            connected |= {self._host} if connected else set()
+            self.merged = self._census.step(now, before, connected, is_calling=is_calling)
+        return self.merged is not before
 
     def _merge(self, heard: Members, address: str) -> bool:
         before = self.merged

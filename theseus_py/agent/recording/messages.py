@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from theseus_py.finding import Finding
-from theseus_py.record import Nic, Schedule
+from theseus_py.record import Host, Nic, Schedule
 
 __all__ = ["START", "Lines", "Mark", "Message", "Names", "Over", "Process", "Pulse", "Tell"]
 
@@ -53,6 +53,7 @@ class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     spans: bytes = b""  # the rows of stragglers/timeline.py
     gained: tuple[int, ...] = ()  # the ids of any host's slow NICs around which its detours have measured faster
     failed_over: tuple[int, ...] = ()  # the ids of any host's slow NICs whose messages it resends over other rails
+    partners: tuple[Host, ...] = ()  # the hosts of other jobs with which it shares a communicator
 
     @property
     def is_sending(self) -> bool:

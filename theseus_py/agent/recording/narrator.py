@@ -81,6 +81,7 @@ class Narrator:
         self.recent: deque[Event] = deque(maxlen=_EVENTS_KEPT)
         self.counts: Counter[str] = Counter()  # of the events, by `what`
         self.hosts: tuple[Host, ...] = ()
+        self._partners: tuple[Host, ...] = ()
         self.troubles = Troubles()
         self._has_steps = False
         self._pulses: dict[str, tuple[float, Pulse]] = {}
@@ -145,7 +146,8 @@ class Narrator:
             self._thinner.drop_until(line.time)
             self._has_steps |= line.steps is not None
         elif isinstance(line, Hosts):
-            self.hosts = line.hosts
+            self.hosts = tuple(each for each in line.hosts if not each.job)
+            self._partners = tuple(each for each in line.hosts if each.job)
             self._unlisted.clear()
         elif isinstance(line, Schedules):
             self._schedules = line.schedules
@@ -237,8 +239,11 @@ class Narrator:
             return []
         if rate and not self._rate / _SPEED_CHANGE < rate < self._rate * _SPEED_CHANGE:
             self._rate = round(rate)
-        # Hosts end one by one, which is no change of the job. So only a loss takes ranks off the list.
+        # Hosts end one by one, which is no change of the job. So a member keeps its ranks until a loss.
         listed = {each.name: each for each in self.hosts}
+        if members.keys() <= self.names.keys():
+            names = {self.names[host] for host in members}
+            listed = {name: each for name, each in listed.items() if name in names}
         for name, lost in self._unlisted.items():
             if name in listed:
                 listed[name] = msgspec.structs.replace(listed[name], ranks=max(0, listed[name].ranks - lost))
@@ -247,8 +252,10 @@ class Narrator:
                 name = self.names[host]
                 ranks = max(len(pulse.processes), listed[name].ranks if name in listed else 0)
                 listed[name] = Host(name, ranks, tuple(Nic(nic.name, nic.speed or self._rate) for nic in pulse.nics))
+        partners = {each.name: each for pulse in pulses.values() for each in pulse.partners}
+        listed |= sorted(partners.items())
         line = Hosts(round(time, 3), tuple(each for each in listed.values() if each.ranks))
-        if line.hosts == self.hosts:
+        if line.hosts == self.hosts + self._partners:
             self._unlisted.clear()
             return []
         return [line] if self._hosts_budget.spend(time, len(msgspec.json.encode(line))) else []

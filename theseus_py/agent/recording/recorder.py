@@ -176,6 +176,7 @@ class Recorder:
             counted_steps=meter.counted_steps, failures=meter.failures, succeeded=meter.has_succeeded,
             spans=meter.spans, gained=meter.gained(self.findings().published),
             failed_over=self._failover.take(meter.last_resent, self.findings().published),
+            partners=tuple(host for each in clients for host in each.connected.partners),
             file=self._file.path.name if self._is_open and self._file and not self._problem() else "",
         )  # fmt: skip
         self._send({*agent.members.voters, agent.host}, pulse)
@@ -274,6 +275,11 @@ class Recorder:
         replica = self._agent.replica
         late = self._narrator.sampler.stragglers.late if replica is not None and replica.is_leader else ()
         return msgspec.json.encode(report_of(self._agent, self._meter.pages(), late))
+
+    @property
+    def is_calling(self) -> bool:
+        """Whether a rank of this host has made calls in the last second."""
+        return any(each.is_calling for each in self._meter.processes)
 
     @property
     def listed(self) -> list[Finding]:

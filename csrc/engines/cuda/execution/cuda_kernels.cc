@@ -10,6 +10,7 @@
 #include "base/log.h"
 #include "base/notice.h"
 #include "base/os/exit.h"
+#include "base/os/hanging_disk.h"
 #include "base/os/thread.h"
 #include "drivers/cuda/device_activity.h"
 
@@ -107,13 +108,18 @@ Result<cuda::KernelImage> CudaKernels::image_of(const KernelText& text) {
   Result<cuda::KernelCompiler*> compiler = driver_.compiler();
   if (!compiler.ok()) return compiler.status();
   const std::string key = key_of(text, (*compiler)->identity(device_));
-  if (const std::optional<std::string> known = files_.load(key); known.has_value()) {
+  const auto read = unless_disk_hangs([files = files_, key] { return files.load(key); });
+  if (const std::optional<std::string> known = read.value_or(std::nullopt); known.has_value()) {
     return cuda::KernelImage(known->begin(), known->end());
   }
   Result<cuda::KernelImage> image = (*compiler)->compile(source_of(text), device_);
   if (!image.ok()) return image;
   compiled_.fetch_add(1, std::memory_order_relaxed);
-  const Status stored = files_.store(key, {reinterpret_cast<const char*>(image->data()), image->size()});
+  const auto store = [files = files_, key, bytes = std::string(image->begin(), image->end())] {
+    return files.store(key, bytes);
+  };
+  const Status hangs = Status::system(files_.folder() + " does not answer");
+  const Status stored = read.has_value() ? unless_disk_hangs(store).value_or(hangs) : hangs;
   if (!stored.ok()) {
     static std::once_flag warned;
     std::call_once(warned, warn_user,

@@ -8,10 +8,11 @@
 #include <set>
 #include <thread>
 
-#include "base/env_file.h"
 #include "base/hash.h"
 #include "base/notice.h"
+#include "base/os/hanging_disk.h"
 #include "base/os/thread.h"
+#include "base/settings/file.h"
 #include "drivers/cuda/real/program_gpus.h"
 #include "drivers/nccl/launcher_rank.h"
 #include "drivers/nccl/library.h"
@@ -27,19 +28,6 @@ using CheckKind = CheckMessage::Kind;
 
 constexpr double kNetCheckSeconds = 90;
 constexpr auto kDiskPatience = std::chrono::seconds(2);
-
-// A file system may hang, so `work` runs on a thread that can be left behind.
-template <class Work>
-auto unless_disk_hangs(const Work& work) -> std::optional<decltype(work())> {
-  std::packaged_task<decltype(work())()> task([work] {
-    become_library_thread("theseus-verdict");
-    return work();
-  });
-  auto done = task.get_future();
-  std::thread(std::move(task)).detach();
-  if (done.wait_for(kDiskPatience) != std::future_status::ready) return std::nullopt;
-  return done.get();
-}
 
 bool concerns_network(std::string_view name) {
   constexpr std::string_view kPrefixes[] = {
@@ -77,7 +65,7 @@ class NetVerdict {
   CheckMessage read() const {
     if (remember_pass(false)) return {CheckKind::Passed};
     const std::optional<CheckVerdict> found =
-        unless_disk_hangs([*this] { return read_verdict(gpu_, path_); }).value_or(std::nullopt);
+        unless_disk_hangs([*this] { return read_verdict(gpu_, path_); }, kDiskPatience).value_or(std::nullopt);
     if (!found.has_value()) return {};
     if (remember_pass(found->passed)) return {CheckKind::Passed};
     return {CheckKind::Unfit, found->reason + " (in an earlier job; delete " + path_ + " to check again)"};
@@ -88,9 +76,8 @@ class NetVerdict {
     remember_pass(passed);
     const CheckVerdict verdict{
         cuda::ProgramsGpus::get().driver_version(), build_id(), {uuid_of(gpu_)}, passed, outcome.text};
-    const Status stored = unless_disk_hangs([*this, verdict] {
-                            return write_verdict(path_, verdict);
-                          }).value_or(Status::system(verdict_folder() + " does not answer"));
+    const Status stored = unless_disk_hangs([*this, verdict] { return write_verdict(path_, verdict); }, kDiskPatience)
+                              .value_or(Status::system(verdict_folder() + " does not answer"));
     if (stored.ok() || !nccl::is_first_rank_of_launcher()) return;
     warn_user("the next job will check the net plugin again: " + stored.message() +
               "; name another folder in THESEUS_CHECK_DIR");

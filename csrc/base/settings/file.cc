@@ -1,4 +1,4 @@
-#include "base/env_file.h"
+#include "base/settings/file.h"
 
 #include <algorithm>
 #include <cstdint>
@@ -68,7 +68,8 @@ std::optional<std::string> bytes_of_settings_file(const std::string& path) {
 }
 
 // False if the file does not exist or cannot be read.
-bool read_settings_file(const std::string& path, SettingsFileValues& values, std::vector<std::string>& warnings) {
+bool read_settings_file(const std::string& path, SettingsFileValues& values, std::vector<std::string>& warnings,
+                        std::vector<std::string>* ignored) {
   std::optional<std::string> bytes = bytes_of_settings_file(path);
   if (!bytes.has_value()) return false;
   if (bytes->size() > kLongestSettingsFile) {
@@ -88,6 +89,7 @@ bool read_settings_file(const std::string& path, SettingsFileValues& values, std
       values[name] = unquoted(trimmed(line.substr(equal + 1)));
     } else if (line.find("THESEUS_") != std::string::npos) {  // the rest is NCCL's to judge; a secret is not shown
       warnings.push_back(path + ", line " + std::to_string(number) + ", is not NAME=value; it is ignored");
+      if (ignored != nullptr) ignored->push_back(line);
     }
   }
   return true;
@@ -95,18 +97,18 @@ bool read_settings_file(const std::string& path, SettingsFileValues& values, std
 
 }  // namespace
 
-SettingsFileValues read_settings_files(std::vector<std::string>& warnings) {
+SettingsFileValues read_settings_files(std::vector<std::string>& warnings, std::vector<std::string>* ignored) {
   SettingsFileValues values;
-  read_settings_file("/etc/nccl.conf", values, warnings);
+  read_settings_file("/etc/nccl.conf", values, warnings, ignored);
   const char* home = std::getenv("HOME");
   if (const char* chosen = std::getenv("NCCL_CONF_FILE"); chosen != nullptr && *chosen != '\0') {
     std::string path = chosen;
     if (path.starts_with("~/") && home != nullptr) path = home + path.substr(1);
-    if (!read_settings_file(path, values, warnings)) {
+    if (!read_settings_file(path, values, warnings, ignored)) {
       warnings.push_back("NCCL_CONF_FILE=" + path + " cannot be read; it is ignored");
     }
   } else if (home != nullptr) {
-    read_settings_file(std::string(home) + "/.nccl.conf", values, warnings);
+    read_settings_file(std::string(home) + "/.nccl.conf", values, warnings, ignored);
   }
   return values;
 }
