@@ -264,9 +264,9 @@ class _Server:
         self._deadline = min(self._deadline, deadline)
         while len(self._ranks) + 1 < self._exchange.ranks:
             left = self._deadline - time.monotonic()
-            if len(self._ranks) + len(self._vacated) + 1 == self._exchange.ranks:
+            if have_all_come := len(self._ranks) + len(self._vacated) + 1 == self._exchange.ranks:
                 left = min(left, self._changed_at + settings.seconds("THESEUS_HEARTBEAT_TIMEOUT") - time.monotonic())
-            if left <= 0 and self._vacated:
+            if left <= 0 and have_all_come:
                 raise RemoteError(
                     f"rank {min(self._vacated)} ended, or gave up, while it waited for the other ranks, "
                     "and has not come back"

@@ -39,7 +39,7 @@ class Nic(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Host(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`name` is unique in the list. A host with a `job` is of that other job, which shares a group with this one."""
+    """`name` is unique in the list. A host with a `job` is of that job, which has shared a group with this one."""
 
     name: str
     ranks: int
@@ -48,7 +48,7 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Hosts(_Line, frozen=True):
-    """All hosts of the job and its partners, whenever they or their NICs have changed."""
+    """All hosts of the job and the first 16 of its partners, whenever they or their NICs have changed."""
 
     hosts: tuple[Host, ...]
 
@@ -57,7 +57,7 @@ class Event(_Line, frozen=True):
     """`text` is the line for the job's output.
 
     slow: a NIC was found slow, or its speed has changed; `health` is the fraction left
-    healed: plans that avoid it are in use, and were measured to be faster
+    healed: plans, detours or failover avoid it, and were measured to be faster
     restored: it is healthy again
     network: paths are slow, but no NIC is to blame; with `nic`: traffic avoids that NIC, and the gain is not measured
     lost, joined: a rank has died, or a replacement has come

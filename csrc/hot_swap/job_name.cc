@@ -29,10 +29,11 @@ bool is_given_name(const std::string& name) {
            name.find_first_not_of("0123456789abcdef", prefix.size()) == std::string::npos;
   };
   // The first is as in theseus_py/cli/run.py.
-  return !name.empty() && !is_drawn("job-", 8) && (name == settings::job_id() || !is_drawn("", 32));
+  return !name.empty() && !is_drawn("job-auto-", 8) && (name == settings::job_id() || !is_drawn("", 32));
 }
 
 void describe_job(Peer& self) {
+  self.job_setting = settings::job_id();
   self.job = job_name_of_process().text;
   self.job_has_begun = !self.job.empty();
   if (self.job.empty()) self.job = settings::job_id();
@@ -42,6 +43,11 @@ void describe_job(Peer& self) {
 
 // Ranks that have no communicator yet begin one job, even if each host has named it differently.
 bool links_jobs(std::span<const Peer> peers) {
+  // Some of a job's ranks may have taken another name in an earlier communicator.
+  const auto is_alike = [&](const Peer& peer) {
+    return !peer.job_setting.empty() && peer.job_setting == peers[0].job_setting;
+  };
+  if (std::ranges::all_of(peers, is_alike)) return false;
   const auto named = std::ranges::find_if(peers, &Peer::job_is_given);
   if (named == peers.end() || std::ranges::none_of(peers, &Peer::job_has_begun)) return false;
   return std::ranges::any_of(

@@ -101,7 +101,7 @@ std::string encode(const Peer& peer) {
   out.number(static_cast<uint8_t>(peer.real_nccl));
   out.number(static_cast<uint8_t>(peer.forwards));
   out.text(peer.network).text(peer.loopback.encode()).text(peer.gloo_names).number(peer.patience);
-  out.number(peer.job_is_given).number(peer.job_has_begun);
+  out.text(peer.job_setting).number(peer.job_is_given).number(peer.job_has_begun);
   out.text(peer.wanted.algo).text(peer.wanted.algo_variable).text(peer.wanted.scheduling);
   out.text(peer.wanted.deterministic).number(peer.wanted.fallback).number(peer.wanted.tunes);
   write_attachments(out, peer.attachments);
@@ -158,6 +158,7 @@ Result<Peer> decode_peer(const std::string& bytes) {
   if (loopback.ok()) peer.loopback = *loopback;
   peer.gloo_names = in.text();
   peer.patience = in.number<double>();
+  peer.job_setting = in.text();
   peer.job_is_given = in.flag();
   peer.job_has_begun = in.flag();
   peer.wanted = {in.text(), in.text(), in.text(), in.text(), in.number<uint32_t>(), in.flag()};

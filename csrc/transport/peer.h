@@ -49,6 +49,7 @@ struct Peer {
   std::string network;                  // network_identity()
   std::string host_name;                // for messages
   std::string job;                      // the process's job name, or else THESEUS_JOB_ID; may be empty
+  std::string job_setting;              // THESEUS_JOB_ID
   bool job_is_given = false;            // the user has chosen that name, and it is not to merge with another
   bool job_has_begun = false;           // an earlier communicator has that name
   Id128 process;                        // random, one per process

@@ -114,6 +114,8 @@ def test_a_job_heals_after_torchrun_has_restarted_grown_and_shrunk_it(tmp_path, 
             pace = f"--rdzv-conf=is_host={int(host == 0)},last_call_timeout=3"
             elastic = "--nnodes=2:3", "--max-restarts=9", "--rdzv-backend=c10d", "--rdzv-id=1", *place, pace
             settings = {"THESEUS_REPLACE_GLOO": "1", "THESEUS_RECORD_DIR": str(tmp_path)}
+            # Otherwise torchrun itself never admits a new node, whatever its workers use.
+            settings["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
             return jobs.start(
                 "-m",
                 "torch.distributed.run",
@@ -130,11 +132,11 @@ def test_a_job_heals_after_torchrun_has_restarted_grown_and_shrunk_it(tmp_path, 
         jobs.wait_for("training on 2", 2)
         third = torchrun(2)
         jobs.wait_for("training on 3")
-        bed.start(2, ["sh", "-c", "pkill -9 --ns $$ --nslist net python"]).wait(WAIT_LIMIT)
+        third.kill()
         jobs.all.remove(third)
         jobs.wait_for("training on 2", 3)
         bed.cap(1, 1, 0.1)
-        jobs.wait_for("healed")
+        jobs.wait_for("healed: ")
 
 
 def test_the_scripts_of_the_example_have_no_word_about_us():

@@ -1,14 +1,16 @@
-"""What a rank does when the store does not remove the key that it has read."""
+"""How ranks get rank 0's answer from the store."""
 
 from __future__ import annotations
 
+import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 dist = pytest.importorskip("torch.distributed", reason="torch is not installed: pip install torch")
 
-from theseus_py.torch.tickets import take_from_rank_0  # noqa: E402
+from theseus_py.torch.tickets import answering, ask, take_from_rank_0  # noqa: E402
 
 
 class Store:
@@ -37,3 +39,15 @@ def test_a_store_need_not_delete_keys() -> None:
 def test_any_other_failure_is_reported(kind: type[Exception]) -> None:
     with pytest.raises(dist.DistBackendError, match="the store failed: connection reset"):
         take_from_rank_0(failing(kind("connection reset")), "key", 60)
+
+
+def test_only_the_newer_of_two_waiting_processes_gets_the_answer():
+    store, asking = dist.HashStore(), []
+    with ThreadPoolExecutor(2) as threads:
+        for count in (1, 2):
+            asking.append(threads.submit(ask, store, 1, 60))
+            while store.add("theseus/tickets", 0) < count:
+                time.sleep(0.001)
+        with answering(store, 2, b"an id"):
+            assert asking[1].result() == b"an id"
+            assert "its newer process" in str(asking[0].exception())

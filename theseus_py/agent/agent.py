@@ -51,6 +51,7 @@ _RETRY_SECONDS = 3.0
 _SAVE_SECONDS = 0.1  # thousands of agents announce their addresses at once
 _TROUBLE_SECONDS = 0.5
 _CENSUS_SECONDS = 0.5
+_RETURN_STEPS = 4
 
 
 @dataclass(frozen=True)
@@ -279,11 +280,14 @@ class Agent:
         self.proposals.replica = None
         self.proposals.close()
 
+    @property
+    def _connected(self) -> frozenset[str]:
+        return frozenset[str]().union(*{client.connected.hosts for client in self._ranks})
+
     async def _count_hosts(self) -> None:
         while True:
             await asyncio.sleep(_CENSUS_SECONDS)
-            connected = frozenset[str]().union(*{client.connected.hosts for client in self._ranks})
-            if self._roster.count(time.monotonic(), connected, is_calling=self.recorder.is_calling):
+            if self._roster.count(time.monotonic(), self._connected, is_calling=self.recorder.is_calling):
                 self._follow_roster()
 
     def _follow_roster(self) -> None:
@@ -301,12 +305,17 @@ class Agent:
                 self._join(merged)
             return
         # Ranks tell only the hosts of communicators that still exist.
-        for host in [] if self._roster.is_replaced else merged.hosts.intersection(self.channel.connected):
+        told = merged.hosts | merged.gone if merged.census else merged.hosts
+        for host in [] if self._roster.is_replaced else told.intersection(self.channel.connected):
             self.channel.send(host, Kind.MEMBERS, payload)
         self._regrouping = self._spawn(self._regroup())
 
     async def _regroup(self) -> None:
         """Begins a new log with the merged members. Ranks keep their context until all of them have the new log."""
+        # When two parts of a job meet again, each list says that the other's hosts are gone, until these answer.
+        for _ in range(_RETURN_STEPS):
+            if (merged := self._roster.merged) and merged.census and merged.gone & self._connected:
+                await asyncio.sleep(_CENSUS_SECONDS)
         before, self.members = self.members, None
         self._stop_replica()
         await self.prober.stop()

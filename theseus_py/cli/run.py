@@ -186,5 +186,5 @@ def default_name(environment: Mapping[str, str]) -> str | None:
     except TheseusError:
         place = None
     if place is None:
-        return None if environment.get("NCCL_COMM_ID") else f"job-{secrets.token_hex(4)}"
-    return f"job-{hashlib.sha256(os.fsencode(place.job)).hexdigest()[:8]}" if place.job.strip("/") else None
+        return None if environment.get("NCCL_COMM_ID") else f"job-auto-{secrets.token_hex(4)}"
+    return f"job-auto-{hashlib.sha256(os.fsencode(place.job)).hexdigest()[:8]}" if place.job.strip("/") else None

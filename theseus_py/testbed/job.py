@@ -46,7 +46,7 @@ def rank_environments(
     base = host_environment(extra)
     base.setdefault("OMP_NUM_THREADS", "1")
     base.setdefault("PYTHONUNBUFFERED", "1")
-    base.setdefault("THESEUS_JOB_ID", setting("THESEUS_JOB_ID") or f"job-{secrets.token_hex(4)}")
+    base.setdefault("THESEUS_JOB_ID", setting("THESEUS_JOB_ID") or f"job-auto-{secrets.token_hex(4)}")
     made = []
     for rank in range(len(hosts) * ranks_per_host):
         place = rank // ranks_per_host

@@ -14,7 +14,7 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
-from theseus_py import _core
+from theseus_py import _core, settings
 from theseus_py.errors import InvalidArgument, TheseusError
 from theseus_py.torch import rendezvous
 from theseus_py.torch.signals import deferring_signals
@@ -24,6 +24,7 @@ _ID_BYTES = 128
 _KNOCK_SECONDS = 0.1
 _KNOCKS_BETWEEN_RANK_0 = 16  # at most
 _used: set[tuple[str, int]] = set()  # own handle and uuid
+_options: dict[str, dict[str, str]] = {}  # by own handle: those under which its backend was made, if any
 
 
 def new_handle(store: object, label: str) -> str:
@@ -33,7 +34,10 @@ def new_handle(store: object, label: str) -> str:
         member = _core.create_fresh_unique_id(rendezvous.interfaces(label))
     except TheseusError as error:
         raise dist.DistBackendError(f"cannot make the process group: {error}") from error
-    return _PREFIX + base64.b64encode(member.rstrip(b"\0")).decode()
+    handle = _PREFIX + base64.b64encode(member.rstrip(b"\0")).decode()
+    if options := _core.setting_options():
+        _options[handle] = options
+    return handle
 
 
 def _member_of(place: int, handle: str) -> bytes:
@@ -88,7 +92,8 @@ def rejoin(
     unique_id = _core.id_served_by(members[0], " ".join([str(uuid), *order]))
     watch = _Watch(members, rank, aborted)
     try:
-        return _core.ProcessGroup(unique_id, len(members), rank, *options, lineage=own, check=watch.check)
+        with settings.options(**_options.get(own, {})):
+            return _core.ProcessGroup(unique_id, len(members), rank, *options, lineage=own, check=watch.check)
     except TheseusError as error:
         raise dist.DistBackendError(
             f"reconfigure failed: {error}; all members must give the same uuid and handles"

@@ -92,18 +92,21 @@ def _join(
 def _follow_rank_0(
     store: Any, rank: int, limit: float, choice: str, enter: Callable[[bytes], _core.ProcessGroup], *, may_restart: bool
 ) -> _core.ProcessGroup:
+    deadline = time.monotonic() + limit
     answer = tickets.ask(store, rank, limit, ALL_MUST_REPLACE if choice else "")
     while True:
         try:
             return enter(_read(store, answer, rank, choice))
         except BaseException as error:
             tickets.forget(answer, rank)
-            if not (may_restart and isinstance(error, RemoteError) and _RANK_0_HAS_ENDED.search(str(error))):
+            has_ended = isinstance(error, RemoteError) and _RANK_0_HAS_ENDED.search(str(error))
+            if not (may_restart and has_ended and time.monotonic() < deadline):
                 raise
             before = answer
             with contextlib.suppress(RuntimeError):
                 answer = tickets.ask(store, rank, min(limit, settings.seconds("THESEUS_HEARTBEAT_TIMEOUT")))
             if answer == before:
+                tickets.forget(answer, rank)
                 raise
 
 
@@ -132,7 +135,8 @@ def _read(store: Any, answer: bytes, rank: int, choice: str) -> bytes:
     chosen, _, rest = answer.partition(b"\0")
     kind, _, content = rest.partition(b"\0")
     if kind == _DECLINED:
-        store.add(content.decode(), 1)
+        counter = content.decode()
+        store.add(counter, int(store.add(f"{counter}/{rank}", 1) == 1))
     elif kind != _ID:
         reason = content.decode(errors="replace") if kind == _ERROR else "it has another version of Theseus"
         raise dist.DistBackendError(f"rank 0 could not start the process group: {reason}")

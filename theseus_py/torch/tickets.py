@@ -57,10 +57,13 @@ def _answer_key(ticket: int) -> str:
 
 def ask(store: Any, rank: int, limit: float, hint: str = "") -> bytes:
     """Return an answer of rank 0 that this rank has not had before."""
-    deadline = time.monotonic() + limit
+    deadline, seat = time.monotonic() + limit, f"theseus/seat/{rank}"
+    arrival = store.add(seat, 1)
     while True:
         # An id grants access to the group, so it must not stay in the store.
         answer = take_from_rank_0(store, _answer_key(store.add(_TICKETS, 1)), limit, hint)
+        if store.add(seat, 0) > arrival:
+            raise dist.DistBackendError(f"rank {rank} joined twice, and its newer process has taken this one's place")
         if (answer, rank) not in _used:
             _used.append((answer, rank))
             return answer

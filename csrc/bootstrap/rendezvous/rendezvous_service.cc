@@ -332,6 +332,13 @@ void RendezvousService::complete(const Id128& key, const SessionPointer& session
   const std::string digest = sha256(shared->payload);
   const auto joiners = std::move(session->joiners);
   end(key, session, State::Done);
+  // All used ids share one session, since a process may make groups for as long as it lives.
+  static const auto& used = *new SessionPointer([] {
+    auto done = std::make_shared<Session>();
+    done->state = State::Done;
+    return done;
+  }());
+  if (!session->derived) sessions_[key] = used;
   for (const auto& [rank, joiner] : joiners) {
     joiner.connection->send(kRendezvousSignature,
                             rendezvous_signature(kRendezvousTable, key, joiner.request.random, digest));

@@ -40,10 +40,15 @@ class Rank:
     """What a process does at the events."""
 
     def __init__(self, folder):
-        self.folder, self.groups = folder, {}
+        self.folder, self.groups, self.joins = folder, {}, collections.Counter()
 
-    def join(self, name, number, rank, size):
-        store, limit = dist.FileStore(str(self.folder / f"store{number}"), -1), timedelta(seconds=WAIT_LIMIT / 2)
+    def join(self, name, rank, size):
+        # Theseus gets the store of the job's last world again. gloo would read old addresses there.
+        self.joins[name] += "THESEUS_REPLACE_GLOO" not in os.environ
+        store, limit = (
+            dist.FileStore(str(self.folder / f"{name}-{self.joins[name]}"), -1),
+            timedelta(seconds=WAIT_LIMIT / 2),
+        )
         if name.startswith("world"):
             dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=limit)
             self.groups[name] = dist.group.WORLD._get_backend(torch.device("cpu"))
@@ -146,7 +151,11 @@ class Run(contextlib.ExitStack):
         if event.what != "leave":
             return self.on_all(event.processes, event.what, *event.arguments)
         if self.agents and not self.life.are_named:
-            self.until("the jobs' agents have met", lambda: self.most_members() > len(members), lambda: time.sleep(0.5))
+            self.until(
+                "the jobs' agents have met",
+                lambda: self.most_members() == len(self.life.hosts),
+                lambda: time.sleep(0.5),
+            )
         time.sleep(5 * self.agents)
         for each in members:
             each.begin("leave", *event.arguments)

@@ -52,11 +52,11 @@ def draw(seed, *, own_hosts=False):
 
     def join(name, members):
         groups[name] = tuple(members)
-        events.append(Event("join", groups[name], (name, len(events)), _draw_arrivals(chance, len(members))))
+        events.append(Event("join", groups[name], (name,), _draw_arrivals(chance, len(members))))
         call(name)
 
     for number, job in enumerate(jobs):
-        if chance.random() < 0.85:
+        if chance.random() < 0.85 or own_hosts:
             join(f"world{number}", job)
     for _ in range(chance.randint(5, 12)):
         what, job = (
@@ -77,10 +77,12 @@ def draw(seed, *, own_hosts=False):
         else:
             name = chance.choice(sorted(groups))
             events.append(Event("end", groups.pop(name), (name,)))
+    if "world0" not in groups:
+        join("world0", jobs[0])
     if len(jobs) > 1:
         join("weights", chance.sample([chance.choice(jobs[0]), *jobs[1]], 1 + len(jobs[1])))
         events.append(Event("leave", jobs[1], (chance.choice(("destroy", "exit", "kill")),)))
-    call("world0") if "world0" in groups else join("world0", jobs[0])
+    call("world0")
     hosts = everyone if own_hosts else tuple(chance.randrange(2) for _ in everyone)
     return LifeCycle(jobs, hosts, seed % 2 == 1, tuple(events))
 

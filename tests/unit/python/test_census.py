@@ -49,6 +49,14 @@ def test_a_job_that_hangs_stays_together():
     assert agents.run("ab", is_calling=False) == dict.fromkeys("ab", "abc")
 
 
+def test_idle_hosts_follow_those_that_have_left_them():
+    agents = Agents("abxy")
+    agents.run("abxy")
+    agents.run("ab")
+    agents.rosters["x"].hear(agents.rosters["a"].merged, "127.0.0.1:1")
+    assert agents.run("xy", is_calling=False) == dict.fromkeys("xy", "xy")
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_members_are_the_hosts_that_groups_connect(seed):
     chance, agents = random.Random(seed), Agents("abcdef")

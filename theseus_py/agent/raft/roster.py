@@ -25,6 +25,7 @@ class Roster:
         self.merged: Members | None = None
         self.is_replaced = False
         self._census = Census()
+        self._is_left_behind = False  # by hosts that go on, so that this one needs a new group even while it is idle
         self._sources: set[Hashable] = set()  # processes that are known to be of the merged list's job
 
     @property
@@ -46,6 +47,9 @@ class Roster:
 
     def hear(self, heard: Members, address: str) -> bool:
         """Merges a list, and returns whether that has changed `merged`. `address` is this agent's."""
+        if self._host in heard.gone and heard.census:
+            self._is_left_behind = True
+            return False
         if self._host not in heard.hosts:
             _log.warning("ignoring a member list that does not include this host")
             return False
@@ -61,7 +65,8 @@ class Roster:
         before = self.merged
         if before is not None:
             connected |= {self._host} if connected else set()
-            self.merged = self._census.step(now, before, connected, is_calling=is_calling)
+            self.merged = self._census.step(now, before, connected, is_calling=is_calling or self._is_left_behind)
+            self._is_left_behind &= self.merged.hosts == before.hosts and not before.hosts <= connected
         return self.merged is not before
 
     def _merge(self, heard: Members, address: str) -> bool:

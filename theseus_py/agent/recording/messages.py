@@ -51,7 +51,7 @@ class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     file: str = ""  # the name of its record, unless that cannot be written
     hardware: bytes = b""  # its encoded Facts (hardware/judges/cluster.py)
     spans: bytes = b""  # the rows of stragglers/timeline.py
-    gained: tuple[int, ...] = ()  # the ids of any host's slow NICs around which its detours have measured faster
+    gained: tuple[int, ...] = ()  # the ids of any host's slow NICs around which its detours or failover are faster
     failed_over: tuple[int, ...] = ()  # the ids of any host's slow NICs whose messages it resends over other rails
     partners: tuple[Host, ...] = ()  # the hosts of other jobs with which it shares a communicator
 

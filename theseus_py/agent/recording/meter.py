@@ -64,7 +64,7 @@ class _Flows:
             own, resent = max(0, row["bytes"] - before[0]), row["rescued_bytes"] - before[3]
             sent[row["nic"]] += own
             for nic in (row["nic"], row["peer_nic"]) if own or resent else ():
-                self.resent[nic] += resent - own
+                self.resent[nic] += round((resent - own) / max(now - self._read_at, 1.0))
             backlogged_ns = max(backlogged_ns, row["backlogged_ns"] - before[1])
             if row["detour_gains"] > before[2]:
                 self.gained |= {row["nic"]: now, row["peer_nic"]: now}

@@ -29,6 +29,7 @@ _FRESH_SECONDS = 3.0
 _PATIENCE_SECONDS = 10.0  # for a member's first pulse, after which the others are listed without it
 _TROUBLE_SECONDS = 60.0  # a warning that is back within this time has lasted: pulses pause during elections
 _EVENTS_KEPT = 16
+_MOST_PARTNERS = 16  # hosts
 _MOST_SCHEDULES = 200
 _SPEED_CHANGE = 1.25  # the factor by which a learned speed must change to be written again
 
@@ -101,6 +102,11 @@ class Narrator:
         self._roster.take(host, pulse.processes, now)
         if pulse.schedules is not None:
             self._schedules_of[host] = pulse.schedules
+
+    def release(self, hosts: Collection[str], now: float) -> None:
+        """These have left the job. Their ranks are not lost if they were still running, or had ended well."""
+        running = {host for host, pulse in self.fresh(now).items() if pulse.processes}
+        self._roster.release((running | self.finished()).intersection(hosts))
 
     def fresh(self, now: float) -> dict[str, Pulse]:
         """Returns the latest pulses of the hosts that are not silent."""
@@ -252,8 +258,9 @@ class Narrator:
                 name = self.names[host]
                 ranks = max(len(pulse.processes), listed[name].ranks if name in listed else 0)
                 listed[name] = Host(name, ranks, tuple(Nic(nic.name, nic.speed or self._rate) for nic in pulse.nics))
-        partners = {each.name: each for pulse in pulses.values() for each in pulse.partners}
-        listed |= sorted(partners.items())
+        # Partners stay listed, or each group with one would cost two more lines.
+        seen = (*self._partners, *(each for pulse in pulses.values() for each in pulse.partners), *self._partners)
+        listed |= list({each.name: each for each in seen}.items())[:_MOST_PARTNERS]
         line = Hosts(round(time, 3), tuple(each for each in listed.values() if each.ranks))
         if line.hosts == self.hosts + self._partners:
             self._unlisted.clear()

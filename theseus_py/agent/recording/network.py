@@ -41,7 +41,7 @@ class Findings:
     log_id: int = 0
     is_unjudged: bool = False  # traffic avoids the slow NICs in a way whose gain nothing measures
     relieved: Collection[int] = ()  # the same for single NICs, by their counters
-    gained: Collection[int] = ()  # the NICs around which the net plugin has measured a gain
+    gained: Collection[int] = ()  # the NICs around which the net plugin or failover has a measured gain
 
     def outcome_of(self, nic: int, heals: Collection[int]) -> str:
         """Returns "healed", "avoided" or nothing. `heals` has the maps whose plans have won."""

@@ -168,30 +168,42 @@ class Recorder:
         findings, facts = self._hardware.report(self._own_name, [nic.name for nic in meter.nics if meter.sent_by(nic)])
         if meter.yields:
             findings += low_priority_notes(with_names(self.findings().causes, self.names))
+        failed_over = self._failover.take(meter.last_resent, self.findings().published)
         pulse = Pulse(
             self.name, self._history.last, self._names.digest, meter.processes,
             tuple(Nic(each.name, each.rate) for each in meter.nics), meter.steps, meter.sent,
             healing_map(agent.rank_reports(), self.findings()), troubles, self._schedules if is_news else None,
             meter.earlier_steps, self._own_relieved(), findings=findings, hardware=facts.encode(),
             counted_steps=meter.counted_steps, failures=meter.failures, succeeded=meter.has_succeeded,
-            spans=meter.spans, gained=meter.gained(self.findings().published),
-            failed_over=self._failover.take(meter.last_resent, self.findings().published),
+            spans=meter.spans, gained=self._own_gains(), failed_over=failed_over,
             partners=tuple(host for each in clients for host in each.connected.partners),
             file=self._file.path.name if self._is_open and self._file and not self._problem() else "",
         )  # fmt: skip
         self._send({*agent.members.voters, agent.host}, pulse)
 
+    @property
+    def _lacks_nccl(self) -> bool:
+        return {each.library for each in self._schedules} == {"theseus"}
+
+    def _own_gains(self) -> tuple[int, ...]:
+        """The net plugin times its detours. Rail failover's gain follows from the bytes that it moves."""
+        found = self.findings()
+        speeds = {each["id"]: each["health"] * found.rate for each in found.slow if self._lacks_nccl}
+        return self._meter.gained(found.published) + self._failover.gained(speeds)
+
     def _own_relieved(self) -> tuple[int, ...]:
         """Follows the NICs' loads. Our own plans and failover lower them too, but are no detours of the net plugin."""
         meter, found = self._meter, self.findings()
         self._relief.take({nic.id: meter.last_bytes[nic.id] for nic in meter.nics}, found.published)
-        lacks_nccl = {each.library for each in self._schedules} == {"theseus"}
-        return () if lacks_nccl or any(avoids(each.schedule, found) for each in self._schedules) else self._relief.nics
+        is_ours = self._lacks_nccl or any(avoids(each.schedule, found) for each in self._schedules)
+        return () if is_ours else self._relief.nics
 
     def _follow_members(self) -> None:
         members = self._agent.members
         if members is None or members is self._members:
             return
+        if members.census:
+            self._narrator.release(self._addresses.keys() - members.hosts, time.monotonic())
         self._members, self._pulses, self._has_heard_voters = members, 0, False
         self._addresses = {host: Address.parse(address).addresses[0] for host, address in members.rows}
         self._sent.clear()
@@ -278,8 +290,8 @@ class Recorder:
 
     @property
     def is_calling(self) -> bool:
-        """Whether a rank of this host has made calls in the last second."""
-        return any(each.is_calling for each in self._meter.processes)
+        """Whether a rank of this host has made calls in the last second, or steps, as it does in CUDA graphs."""
+        return bool(self._meter.steps) or any(each.is_calling for each in self._meter.processes)
 
     @property
     def listed(self) -> list[Finding]:

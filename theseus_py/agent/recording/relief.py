@@ -13,6 +13,7 @@ __all__ = ["Failover", "Relief"]
 _RELIEVED = 0.8  # of its usual share; one of two NICs keeps two thirds of that at half speed
 # Without a detour, a slow NIC falls behind only during a call, and then sends alone.
 _READS_IN_A_ROW = 4
+_SURE_GAIN = 2.0  # over a slow NIC's speed, which is known only roughly
 _READS_OF_SPAN = 10
 _IDLE = 0.05  # of the bytes of a usual read
 
@@ -21,17 +22,21 @@ class Failover:
     """Follows the messages that are resent over other rails. NICs are known by their ids."""
 
     def __init__(self) -> None:
-        self._reads: dict[int, int] = {}
+        self._rates: dict[int, tuple[int, ...]] = {}  # of the latest reads
 
     def take(self, resent: Mapping[int, int], slow: Collection[int]) -> tuple[int, ...]:
         """Returns the slow NICs most of whose bytes keep being resent.
 
-        `resent` has, for both ends of each active flow, the bytes resent since the last read minus those sent.
+        `resent` has, for both ends of each active flow, the bytes a second resent since the last read minus those sent.
         """
-        self._reads = {nic: self._reads.get(nic, 0) for nic in slow}
+        self._rates = {nic: self._rates.get(nic, (0,) * _READS_IN_A_ROW) for nic in slow}
         if resent:
-            self._reads = {nic: reads + 1 for nic, reads in self._reads.items() if resent.get(nic, 0) > 0}
-        return tuple(nic for nic, reads in self._reads.items() if reads >= _READS_IN_A_ROW)
+            self._rates = {nic: (*rates[1:], resent.get(nic, 0)) for nic, rates in self._rates.items()}
+        return tuple(nic for nic, rates in self._rates.items() if min(rates) > 0)
+
+    def gained(self, speeds: Mapping[int, float]) -> tuple[int, ...]:
+        """Returns the NICs of which far more keeps being resent than they could carry at these bytes a second."""
+        return tuple(nic for nic, rates in self._rates.items() if min(rates) > _SURE_GAIN * speeds.get(nic, 0) > 0)
 
 
 class Relief:

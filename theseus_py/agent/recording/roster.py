@@ -7,7 +7,7 @@ nobody has its communicator any more, and a process that it has left behind make
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from theseus_py.agent.recording.messages import Process
@@ -102,6 +102,10 @@ class Roster:
             if not each.is_explained and abs(each.first_seen - at) < _SAME_SECONDS:
                 each.is_explained = True
                 return
+
+    def release(self, hosts: Collection[str]) -> None:
+        """Forgets the processes of these hosts."""
+        self._forget([each for each in self._known.values() if each.host in hosts])
 
     def _forget(self, gone: Sequence[_Known]) -> None:
         for each in gone:
