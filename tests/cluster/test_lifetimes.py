@@ -1,6 +1,7 @@
 """Jobs that outlive their groups and partners, last messages, and paths that drop large packets."""
 
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -132,8 +133,7 @@ def test_a_job_heals_after_torchrun_has_restarted_grown_and_shrunk_it(tmp_path, 
         jobs.wait_for("training on 2", 2)
         third = torchrun(2)
         jobs.wait_for("training on 3")
-        third.kill()
-        jobs.all.remove(third)
+        third.processes[0].send_signal(signal.SIGTERM)
         jobs.wait_for("training on 2", 3)
         bed.cap(1, 1, 0.1)
         jobs.wait_for("healed: ")
