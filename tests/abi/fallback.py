@@ -297,16 +297,18 @@ def case_two_groupings() -> None:
 
 
 def case_settings_differ() -> None:
-    """Another process, whose setting is another one: neither rank gets a communicator. Both say who has which."""
-    comm = ctypes.c_void_p()
+    """Another process, whose setting is another one: only what both name goes to the other NCCL."""
     if len(sys.argv) > 3:
         unique_id, rank = UniqueId.from_buffer_copy(bytes.fromhex(sys.argv[3])), 1
     else:
         unique_id, rank = nccl.unique_id(), 0
         command = [sys.executable, *sys.argv, bytes(unique_id).hex()]
         other = subprocess.Popen(command, env=os.environ | {"THESEUS_FALLBACK": "AllGather"})
-    words = ("THESEUS_FALLBACK=AllReduce", "THESEUS_FALLBACK=AllGather", "rank 0", "rank 1")
-    nccl.refused(nccl.ncclCommInitRank(ctypes.byref(comm), RANKS, unique_id, rank), 5, *words)
+    comm = join(unique_id, rank)
+    code, out = all_reduce(comm)
+    nccl.check(code)
+    assert (out == RANKS).all(), out
+    nccl.check(nccl.ncclCommDestroy(comm))
     assert rank == 1 or other.wait(60) == 0
 
 

@@ -218,7 +218,7 @@ def test_grouped_here_and_not_there(run: Runner) -> None:
 
 
 def test_settings_differ(run: Runner) -> None:
-    """THESEUS_FALLBACK is compared when ranks meet: otherwise one would wait for the other here, the other there."""
+    """Ranks agree on THESEUS_FALLBACK when they meet, or one would wait for the other here, and the other there."""
     assert run("settings_differ") == []
 
 

@@ -70,7 +70,7 @@ BUGS = (
     ),
     Bug(
         "a store's failure to delete a key is hidden",
-        "theseus_py/torch/rendezvous.py",
+        "theseus_py/torch/tickets.py",
         "not _NO_SUCH_METHOD.search(str(error))",
         "False",
         "torch/test_rendezvous.py",

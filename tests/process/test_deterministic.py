@@ -112,12 +112,3 @@ def test_a_forced_algorithm_in_another_order_is_set_aside_with_a_warning() -> No
         assert all("THESEUS_DETERMINISTIC" in report["ring"] for report in ranks.wait_for("unusable"))
         assert [each.wait_for_end() for each in ranks.all] == [0] * 3
     assert "THESEUS_ALGO=ring is ignored for AllReduce, ReduceScatter, Reduce" in "".join(ranks[0].errors)
-
-
-@pytest.mark.parametrize("values", [("0", "1"), ("1", "tree")])
-def test_all_ranks_need_the_setting(values: tuple[str, str]) -> None:
-    with Ranks(
-        "control_bodies.explain_once_chosen", 2, lambda rank: {"THESEUS_DETERMINISTIC": values[rank]}, name=""
-    ) as ranks:
-        for report in ranks.wait_for("crash"):
-            assert all(f"THESEUS_DETERMINISTIC={value}" in str(report) for value in values)

@@ -66,7 +66,7 @@ def compiled_adapter() -> ModuleType | None:
     return module
 
 
-def create(
+def create(  # lizard forgives: most of its parameters are those that torch gives a backend
     store: Any,
     rank: int,
     size: int,

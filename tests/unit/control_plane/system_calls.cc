@@ -34,6 +34,7 @@ extern "C" {
 
 int __real_close(int fd);
 int __real_eventfd(unsigned value, int flags);
+int __real_poll(pollfd* entries, nfds_t count, int milliseconds);
 ssize_t __real_write(int fd, const void* data, size_t bytes);
 
 int __wrap_clock_gettime(clockid_t, timespec* time) {
@@ -84,6 +85,7 @@ int __wrap_epoll_wait(int, epoll_event* events, int most, int milliseconds) {
 
 // The events of poll and of epoll have the same values.
 int __wrap_poll(pollfd* entries, nfds_t count, int milliseconds) {
+  if (count == 1 && entries->fd == STDERR_FILENO) return __real_poll(entries, count, milliseconds);
   const auto ready = [&] {
     return static_cast<int>(std::ranges::count_if(std::span(entries, count), [](pollfd& entry) {
       entry.revents = static_cast<short>(Kernel::events_of(kernel().at(entry.fd), static_cast<uint16_t>(entry.events)));

@@ -187,18 +187,18 @@ def test_the_counters_show_whether_traffic_has_left_a_slow_nic(healthy, slow, is
     [([{0: -100, 1: 40, 2: 40}, {}], {1}), ([{0: -100, 1: -5}], set()), ([{1: 40}, {1: 40}, {0: -100}], set())],
     ids=["between computations", "a NIC that only lags", "in turns with a plan"],
 )
+def test_failover_is_seen_in_the_bytes_that_it_resends(reads, found):
+    failover = Failover()
+    assert {nic for resent in reads * 10 for nic in failover.take(resent, {1})} == found
+    assert not failover.take({}, ())
+
+
 def test_failover_gains_only_while_it_moves_far_more_than_the_nic_could():
     failover, gains = Failover(), []
     for rate in (300, 300, 300, 300, 150):
         failover.take({1: rate, 2: rate}, [1, 2])
         gains.append(failover.gained({1: 100.0}))
     assert gains == [(), (), (), (1,), ()]
-
-
-def test_failover_is_seen_in_the_bytes_that_it_resends(reads, found):
-    failover = Failover()
-    assert {nic for resent in reads * 10 for nic in failover.take(resent, {1})} == found
-    assert not failover.take({}, ())
 
 
 def test_resent_bytes_count_for_both_ends_of_their_flow():

@@ -258,14 +258,21 @@ class Narrator:
                 name = self.names[host]
                 ranks = max(len(pulse.processes), listed[name].ranks if name in listed else 0)
                 listed[name] = Host(name, ranks, tuple(Nic(nic.name, nic.speed or self._rate) for nic in pulse.nics))
-        # Partners stay listed, or each group with one would cost two more lines.
-        seen = (*self._partners, *(each for pulse in pulses.values() for each in pulse.partners), *self._partners)
-        listed |= list({each.name: each for each in seen}.items())[:_MOST_PARTNERS]
+        listed |= self._partners_by_name(now)
         line = Hosts(round(time, 3), tuple(each for each in listed.values() if each.ranks))
         if line.hosts == self.hosts + self._partners:
             self._unlisted.clear()
             return []
         return [line] if self._hosts_budget.spend(time, len(msgspec.json.encode(line))) else []
+
+    def _partners_by_name(self, now: float) -> dict[str, Host]:
+        """Partners stay listed as first seen, or each group with one would cost two more lines."""
+        partners = {each.name: each for each in self._partners}
+        for pulse in self.fresh(now).values():
+            for each in pulse.partners:
+                if len(partners) < _MOST_PARTNERS:
+                    partners.setdefault(each.name, each)
+        return partners
 
     def _in_use(self, now: float, time: float) -> list[Schedules]:
         """Communicators of one size that run the same are listed once, as a large job has hundreds."""
