@@ -151,7 +151,7 @@ def test_a_trainer_heals_after_its_server_has_died_returned_and_left(tmp_path, m
     save_tiny_model(tmp_path / "model")
     options = ["--model", tmp_path / "model", "--output", tmp_path, "--rate", "50mbit"]
     done = subprocess.run(
-        [sys.executable, EXAMPLE / "launch.py", *options], capture_output=True, text=True, check=False
+        [sys.executable, EXAMPLE / "run_both.py", *options], capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "job 'trainer' shares a communicator with job 'server'" in done.stdout
