@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from leveller.core.pace import DISCARD
 from leveller.tracker.formats import FORMATS, Evidence, Format, Position
@@ -11,6 +11,7 @@ from leveller.tracker.lines import LineSplitter, Writer, without_prefix
 __all__ = ["Iteration", "LineParser"]
 
 _MAX_COUNTERS = 64
+_MAX_HEADINGS = 4096
 #: A bar that erases itself may never show its last step.
 _NEARLY_ALL = 0.9
 #: Seconds for which another counter must advance alone to replace one that has finished, or a more credible one.
@@ -50,7 +51,9 @@ class _Counter:
         self.lowest_writer: tuple[int, Writer] | None = None
         self._back: Iteration | None = None
         self._epoch = 0
-        self._epoch_length = 0
+        self._epoch_total = 0
+        self._epoch_step = 0
+        self._epoch_stride = 0  # the most iterations between two lines
         self._before = 0  # iterations of earlier epochs
 
     @property
@@ -88,11 +91,19 @@ class _Counter:
         if position.epoch is None:
             return position.step
         if position.epoch != self._epoch:
-            length = self._epoch_length or position.total or 0
+            length = self._epoch_length() or position.total or 0
             self._before = max(0, self._before + length * (position.epoch - self._epoch))
-            self._epoch, self._epoch_length = position.epoch, 0
-        self._epoch_length = position.total or max(self._epoch_length, position.step)
+            self._epoch, self._epoch_step, self._epoch_stride = position.epoch, 0, 0
+        self._epoch_total = position.total or 0
+        if self._epoch_step:
+            self._epoch_stride = max(self._epoch_stride, position.step - self._epoch_step)
+        self._epoch_step = max(self._epoch_step, position.step)
         return self._before + position.step
+
+    def _epoch_length(self) -> int:
+        """The total, unless the epoch ended far before it: it was cut short, or the total is the whole training's."""
+        short = self._epoch_stride > 0 and self._epoch_step + self._epoch_stride < _NEARLY_ALL * self._epoch_total
+        return self._epoch_step if short or not self._epoch_total else self._epoch_total
 
 
 class LineParser:
@@ -108,6 +119,7 @@ class LineParser:
         self._formats = [given] if given is not None else list(FORMATS.values())
         self._splitters: dict[int, LineSplitter] = {}
         self._counters: dict[tuple[str, Evidence, int | None], _Counter] = {}
+        self._headings: dict[tuple[int, Writer], int] = {}
         self._followed: _Counter | None = None
 
     def feed(self, data: bytes, now: float, source: int = 0) -> list[Iteration]:
@@ -127,10 +139,24 @@ class LineParser:
         for each in self._formats:
             # A user's pattern may describe the prefix, too.
             position = each.find(text) or (each.find(line) if each.name == "pattern" else None)
+            if each.heading is not None:
+                if heading := each.heading.match(text):
+                    self._begin_epoch((source, writer), int(heading[1]))
+                position = position and self._under_heading((source, writer), position)
             if position is not None:
                 counter = self._counter(each, position)
                 return self._choose(counter, counter.advance(position, (source, writer), now), now)
         return []
+
+    def _begin_epoch(self, writer: tuple[int, Writer], epoch: int) -> None:
+        if len(self._headings) >= _MAX_HEADINGS:
+            self._headings.popitem()
+        self._headings[writer] = epoch
+
+    def _under_heading(self, writer: tuple[int, Writer], position: Position) -> Position | None:
+        """Only the first bar after a heading is the training's."""
+        epoch = self._headings.pop(writer, None) if position.step == position.total else self._headings.get(writer)
+        return None if epoch is None else replace(position, epoch=epoch)
 
     def _counter(self, format: Format, position: Position) -> _Counter:
         made = _Counter(format, position)
