@@ -1,0 +1,1 @@
+"""Measures whether the network between two hosts honours the levels."""
