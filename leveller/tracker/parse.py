@@ -54,6 +54,7 @@ class _Counter:
         self._epoch_total = 0
         self._epoch_step = 0
         self._epoch_stride = 0  # the most iterations between two lines
+        self._ended_length = 0  # of the last epoch that ended
         self._before = 0  # iterations of earlier epochs
 
     @property
@@ -90,10 +91,14 @@ class _Counter:
     def _over_epochs(self, position: Position) -> int:
         if position.epoch is None:
             return position.step
-        if position.epoch != self._epoch:
-            length = self._epoch_length() or position.total or 0
-            self._before = max(0, self._before + length * (position.epoch - self._epoch))
-            self._epoch, self._epoch_step, self._epoch_stride = position.epoch, 0, 0
+        if position.epoch > self._epoch:
+            self._ended_length = self._epoch_length() or position.total or 0
+            self._epoch_step, self._epoch_stride = 0, 0
+        elif position.epoch < self._epoch:
+            # A late rank or a restart. The epoch that is left has not ended, so it does not tell an epoch's length.
+            self._epoch_step, self._epoch_stride = self._ended_length, 1
+        self._before = max(0, self._before + self._ended_length * (position.epoch - self._epoch))
+        self._epoch = position.epoch
         self._epoch_total = position.total or 0
         if self._epoch_step:
             self._epoch_stride = max(self._epoch_stride, position.step - self._epoch_step)

@@ -82,3 +82,24 @@ def test_a_bar_that_is_named_after_its_first_step_is_followed_by_its_name() -> N
     log = b"".join(unnamed + epoch("{e}|{g}|Loss: 1.0:" + BAR, number) for number in range(3))
     steps = [each.step for each in LineParser().feed(log, 0)]
     assert steps[steps.index(DISCARD) + 1 :] == list(range(60))
+
+
+def steps_at(places: list[tuple[int, int]], total: str) -> list[int]:
+    log = "".join(f"Epoch {e}:{BAR.format(n=n).replace('/20', '/' + total)}\n" for e, n in places)
+    return [each.step for each in LineParser().feed(log.encode(), 0)]
+
+
+@pytest.mark.parametrize("total", ["20", "999", "?"])
+def test_a_late_line_of_the_previous_epoch_adds_nothing(total: str) -> None:
+    places = [(0, 19), (0, 20), (1, 1), (1, 2), (0, 19), (1, 3), (1, 4)]
+    assert steps_at(places, total) == [19, 20, 21, 22, 23, 24]
+
+
+@pytest.mark.parametrize("total", ["20", "999", "?"])
+def test_a_restart_in_an_earlier_epoch_goes_back(total: str) -> None:
+    places = [(0, 19), (0, 20), (1, 1), (1, 2), (0, 10), (0, 11)]
+    assert steps_at(places, total) == [19, 20, 21, 22, 10, 11]
+
+
+def test_an_agent_that_starts_within_an_epoch_counts_no_late_line() -> None:
+    assert steps_at([(3, 1), (3, 2), (2, 20), (3, 3)], "20") == [61, 62, 63]
