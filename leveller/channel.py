@@ -129,7 +129,8 @@ async def serve(
     limit = HandshakeLimit()
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(*CONNECTION_ERRORS):
+        # Python 3.11 prints a traceback for a handler that ends cancelled, as at Ctrl-C. Nothing awaits this task.
+        with contextlib.closing(writer), contextlib.suppress(*CONNECTION_ERRORS, asyncio.CancelledError):
             _mark_as_control(writer)
             _keep_alive(writer)
             handshake = Handshake(_PROTOCOL, secret, reader, writer)

@@ -25,9 +25,7 @@ async def listen(host: str, port: int, secret: bytes) -> asyncio.Server:
     async def handle(channel: Channel) -> None:
         if not slots.locked():
             async with slots:
-                # Python 3.11 prints a traceback for a handler that ends cancelled, as at Ctrl-C.
-                with suppress(asyncio.CancelledError):
-                    await asyncio.wait_for(_answer(channel, host), LONGEST_CHECK)
+                await asyncio.wait_for(_answer(channel, host), LONGEST_CHECK)
 
     return await serve(host or None, port, secret, handle)
 

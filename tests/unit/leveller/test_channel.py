@@ -197,3 +197,24 @@ def test_both_ends_probe_an_idle_connection() -> None:
             channel.close()
 
     asyncio.run(main())
+
+
+def test_stopping_during_a_handshake_reports_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    errors: list[object] = []
+    begun = asyncio.Event()
+
+    async def stall(_: object) -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    async def run(client: socket.socket) -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        server = await serve("127.0.0.1", 0, SECRET, stall)
+        client.connect(server.sockets[0].getsockname())
+        await begun.wait()
+        server.close()
+
+    monkeypatch.setattr("leveller.channel.Handshake.accept", stall)
+    with socket.socket() as client:
+        asyncio.run(run(client))
+    assert errors == []
