@@ -69,7 +69,11 @@ class ProbeSender:
         first = len(self._marks)
         for dscp in dscps:
             mark(self._socket, dscp)
-            self._socket.sendto(self._token + len(self._marks).to_bytes(2, "big"), self._address)
+            try:
+                self._socket.sendto(self._token + len(self._marks).to_bytes(2, "big"), self._address)
+            except OSError as error:
+                remedy = "check this host's firewall and routes"
+                raise OSError(f"cannot send a UDP probe with DSCP {dscp} ({error.strerror}): {remedy}") from None
             self._marks.append(dscp)
         self._read_times()
         return list(range(first, len(self._marks)))

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from leveller.channel import connect
 from leveller.check.host import busy_seconds, sysctls
 from leveller.check.listener import listen
+from leveller.check.probes import ProbeSender
 from leveller.check.sender import measure
 from leveller.check.verdict import Probe, judge_marks, judge_order
 from leveller.cli.check import _measure
@@ -79,3 +81,9 @@ def test_the_far_end_refuses_another_secret_and_goes_on(host: str) -> None:
                 assert [each.verdict for each in await measure(channel, [40])] == ["yes"]
 
     asyncio.run(run())
+
+
+def test_a_probe_that_this_host_refuses_to_send_is_explained() -> None:
+    sock = Mock(sendto=Mock(side_effect=PermissionError(1, "Operation not permitted")))
+    with pytest.raises(OSError, match=r"DSCP 8 .*not permitted.*firewall"):
+        ProbeSender(sock, ("127.0.0.1", 9), b"token").send(8)
