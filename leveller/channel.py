@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import secrets
 import socket
 import stat
 import struct
@@ -23,7 +24,7 @@ from theseus_common.secure_channel import (
     SecureStream,
 )
 
-__all__ = ["Channel", "Refused", "connect", "read_secret", "serve"]
+__all__ = ["Channel", "Refused", "connect", "create_secret", "read_secret", "serve"]
 
 _PROTOCOL = Protocol(
     name="LEVELLER",
@@ -36,6 +37,17 @@ _PROTOCOL = Protocol(
 )
 _HANDSHAKE_SECONDS = 3.0
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 30, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 6}  # 90 s in all
+
+
+def create_secret(path: Path) -> bool:
+    """Writes a new secret that only this user can read, unless the file exists. Returns whether it did."""
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except FileExistsError:
+        return False
+    with open(descriptor, "w") as file:
+        print(secrets.token_hex(32), file=file)
+    return True
 
 
 def read_secret(path: Path | None) -> bytes:

@@ -34,8 +34,8 @@ def controller(
         str, typer.Option(help="Address for Prometheus metrics; 0.0.0.0 exposes them to other hosts.", metavar="HOST")
     ] = "127.0.0.1",
 ) -> None:
-    """Assign every flow a priority level from its job's progress rate."""
-    from leveller.channel import read_secret
+    """Assign every flow a priority level from its job's progress rate. A missing --secret file is created."""
+    from leveller.channel import create_secret, read_secret
     from leveller.controller.server import ControllerServer
     from leveller.controller.state import ControllerState
     from leveller.core.baselines.crux import Crux
@@ -52,6 +52,8 @@ def controller(
         "crux": Crux(levels),
         "fair": FairShare(),
     }
+    if secret is not None and create_secret(secret):
+        say(f"wrote a new secret to {secret}: every agent needs this file")
     profiler = Profiler(profile_iterations, profile_interval, seed=None) if profile else None
     server = ControllerServer(ControllerState(Lazy(policies[policy], period), profiler), read_secret(secret), ask_every)
 

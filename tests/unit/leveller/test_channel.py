@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 import leveller.controller.server
-from leveller.channel import Channel, Refused, connect, read_secret, serve
+from leveller.channel import Channel, Refused, connect, create_secret, read_secret, serve
 from leveller.controller.server import ControllerServer
 from leveller.controller.state import ControllerState
 from leveller.core.levels import LowestRateFirst
@@ -108,6 +110,17 @@ def test_the_secret_is_kept_from_others(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.delenv("LEVELLER_SECRET", raising=False)
     with pytest.raises(ValueError, match="no secret"):
         read_secret(None)
+
+
+def test_the_controller_writes_a_missing_secret_once_and_does_not_show_it(tmp_path):
+    file = tmp_path / "secret"
+    command = [sys.executable, "-u", "-m", "leveller", "controller", "--secret", file, "--listen", "127.0.0.1:0"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as controller:
+        said = controller.stdout.readline()
+        controller.kill()
+    secret = read_secret(file)
+    assert "wrote a new secret" in said and secret.decode() not in said
+    assert not create_secret(file) and read_secret(file) == secret
 
 
 def test_a_controller_asks_ranks_and_answers() -> None:
