@@ -1,15 +1,18 @@
 """Jobs that outlive their groups and partners, last messages, and paths that drop large packets."""
 
+import os
 import shutil
 import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from cluster.test_chaos import Bed
 from cluster.test_finetune import save_tiny_model
+from cluster.watch import processes_in
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "11_trainer_and_server"
 WAIT_LIMIT = 120
@@ -104,7 +107,8 @@ for step in itertools.count():
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
-def test_a_job_heals_after_torchrun_has_restarted_grown_and_shrunk_it(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_abrupt", [False, True])
+def test_a_job_heals_after_torchrun_has_restarted_grown_and_shrunk_it(tmp_path, monkeypatch, is_abrupt):
     monkeypatch.delenv("THESEUS_AGENT")
     (tmp_path / "worker.py").write_text(WORKER)
     with Bed(hosts=3, nics=2, rate="50mbit") as bed:
@@ -133,7 +137,12 @@ def test_a_job_heals_after_torchrun_has_restarted_grown_and_shrunk_it(tmp_path, 
         jobs.wait_for("training on 2", 2)
         third = torchrun(2)
         jobs.wait_for("training on 3")
-        third.processes[0].send_signal(signal.SIGTERM)
+        if is_abrupt:
+            for pid in processes_in(os.readlink(f"/proc/{third.processes[0].pid}/ns/net")):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+        else:
+            third.processes[0].send_signal(signal.SIGTERM)
         jobs.wait_for("training on 2", 3)
         bed.cap(1, 1, 0.1)
         jobs.wait_for("healed: ")

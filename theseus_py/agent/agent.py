@@ -284,6 +284,11 @@ class Agent:
     def _connected(self) -> frozenset[str]:
         return frozenset[str]().union(*{client.connected.hosts for client in self._ranks})
 
+    @property
+    def left_by(self) -> frozenset[str]:
+        """The hosts that have said that they go on without this one."""
+        return self._roster.left_by
+
     async def _count_hosts(self) -> None:
         while True:
             await asyncio.sleep(_CENSUS_SECONDS)

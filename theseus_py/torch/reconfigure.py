@@ -86,13 +86,13 @@ def rejoin(
     _used.add((own, uuid))
     leave()
     rank = order.index(own)
-    seconds = rendezvous.join_limit(timeout) if limit is None else limit.total_seconds()
-    options = name, timeout, seconds, rendezvous.patience(timeout), rendezvous.interfaces(label)
     # Ranks with different lists get different ids, so they never end up in one group.
     unique_id = _core.id_served_by(members[0], " ".join([str(uuid), *order]))
     watch = _Watch(members, rank, aborted)
     try:
         with settings.options(**_options.get(own, {})):
+            seconds = rendezvous.join_limit(timeout) if limit is None else limit.total_seconds()
+            options = name, timeout, seconds, rendezvous.patience(timeout), rendezvous.interfaces(label)
             return _core.ProcessGroup(unique_id, len(members), rank, *options, lineage=own, check=watch.check)
     except TheseusError as error:
         raise dist.DistBackendError(

@@ -92,8 +92,8 @@ def _join(
 def _follow_rank_0(
     store: Any, rank: int, limit: float, choice: str, enter: Callable[[bytes], _core.ProcessGroup], *, may_restart: bool
 ) -> _core.ProcessGroup:
-    deadline = time.monotonic() + limit
-    answer = tickets.ask(store, rank, limit, ALL_MUST_REPLACE if choice else "")
+    deadline, arrival = time.monotonic() + limit, tickets.arrive(store, rank)
+    answer = tickets.ask(store, rank, arrival, limit, ALL_MUST_REPLACE if choice else "")
     while True:
         try:
             return enter(_read(store, answer, rank, choice))
@@ -104,7 +104,7 @@ def _follow_rank_0(
                 raise
             before = answer
             with contextlib.suppress(RuntimeError):
-                answer = tickets.ask(store, rank, min(limit, settings.seconds("THESEUS_HEARTBEAT_TIMEOUT")))
+                answer = tickets.ask(store, rank, arrival, min(limit, settings.seconds("THESEUS_HEARTBEAT_TIMEOUT")))
             if answer == before:
                 tickets.forget(answer, rank)
                 raise
@@ -114,7 +114,7 @@ def decline(store: Any, rank: int, size: int, timeout: float, choice: str) -> No
     """Take the place of `join` where a group stays on gloo, so that a rank that has chosen otherwise gets an error."""
     limit = join_limit(timeout)
     if rank > 0:
-        _read(store, tickets.ask(store, rank, limit, ALL_MUST_REPLACE), rank, choice)
+        _read(store, tickets.ask(store, rank, tickets.arrive(store, rank), limit, ALL_MUST_REPLACE), rank, choice)
         return
     counter, deadline = f"theseus/declined/{os.urandom(8).hex()}", time.monotonic() + limit
     with tickets.answering(store, size, _answer(choice, _DECLINED, counter.encode())):

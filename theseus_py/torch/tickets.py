@@ -55,14 +55,22 @@ def _answer_key(ticket: int) -> str:
     return f"theseus/answer/{ticket}"
 
 
-def ask(store: Any, rank: int, limit: float, hint: str = "") -> bytes:
+def _seat_key(rank: int) -> str:
+    return f"theseus/seat/{rank}"
+
+
+def arrive(store: Any, rank: int) -> int:
+    """Take a rank's place from any earlier process, once in a join. Return the number of this arrival."""
+    return int(store.add(_seat_key(rank), 1))
+
+
+def ask(store: Any, rank: int, arrival: int, limit: float, hint: str = "") -> bytes:
     """Return an answer of rank 0 that this rank has not had before."""
-    deadline, seat = time.monotonic() + limit, f"theseus/seat/{rank}"
-    arrival = store.add(seat, 1)
+    deadline = time.monotonic() + limit
     while True:
         # An id grants access to the group, so it must not stay in the store.
         answer = take_from_rank_0(store, _answer_key(store.add(_TICKETS, 1)), limit, hint)
-        if store.add(seat, 0) > arrival:
+        if store.add(_seat_key(rank), 0) > arrival:
             raise dist.DistBackendError(f"rank {rank} joined twice, and its newer process has taken this one's place")
         if (answer, rank) not in _used:
             _used.append((answer, rank))

@@ -57,6 +57,17 @@ def test_idle_hosts_follow_those_that_have_left_them():
     assert agents.run("xy", is_calling=False) == dict.fromkeys("xy", "xy")
 
 
+def test_a_host_that_has_returned_stays_with_a_job_that_hangs():
+    agents = Agents("abcx")
+    agents.run("abcx")
+    agents.run("abc")
+    agents.rosters["x"].hear(agents.rosters["a"].merged, "127.0.0.1:1")
+    assert agents.rosters["x"].left_by == set("abc")
+    agents.run("abc", "abx")
+    assert not agents.rosters["x"].left_by
+    assert agents.run("ax", is_calling=False)["x"] == "abcx"
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_members_are_the_hosts_that_groups_connect(seed):
     chance, agents = random.Random(seed), Agents("abcdef")

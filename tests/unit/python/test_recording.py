@@ -375,6 +375,17 @@ def test_a_rank_is_lost_and_replaced(with_its_host):
     assert [len(each.hosts) for each in story.lines if isinstance(each, Hosts)] == [3, 2, 3]
 
 
+@pytest.mark.parametrize(("going_on", "events"), [("b", []), ("", [("lost", "node-b", 1)])])
+def test_a_silent_host_that_has_said_that_it_goes_on_alone_is_not_lost(going_on, events):
+    story = Story()
+    del story.narrators[0], story.hosts["b"]
+    story.run(4, False)
+    for narrator in story.narrators:
+        narrator.release("b", story.now, going_on)
+    story.regroup("the rest")
+    assert story.run(8) == events
+
+
 def test_a_replacement_is_told_by_its_own_agent_which_knows_only_the_record():
     story = Story()
     for nonce in (8, 9):

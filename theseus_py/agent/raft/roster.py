@@ -18,12 +18,14 @@ class Roster:
     """`merged` has all that the agent of `host` has heard; its Raft group follows.
 
     `is_replaced`: a list has taken the place of that of another job of the same name, whose log means nothing now.
+    `left_by`: the hosts that have last said that they go on without this one, unless it has returned since.
     """
 
     def __init__(self, host: str) -> None:
         self._host = host
         self.merged: Members | None = None
         self.is_replaced = False
+        self.left_by: frozenset[str] = frozenset()
         self._census = Census()
         self._is_left_behind = False  # by hosts that go on, so that this one needs a new group even while it is idle
         self._sources: set[Hashable] = set()  # processes that are known to be of the merged list's job
@@ -48,7 +50,7 @@ class Roster:
     def hear(self, heard: Members, address: str) -> bool:
         """Merges a list, and returns whether that has changed `merged`. `address` is this agent's."""
         if self._host in heard.gone and heard.census:
-            self._is_left_behind = True
+            self._is_left_behind, self.left_by = True, heard.hosts
             return False
         if self._host not in heard.hosts:
             _log.warning("ignoring a member list that does not include this host")
@@ -72,6 +74,8 @@ class Roster:
     def _merge(self, heard: Members, address: str) -> bool:
         before = self.merged
         self.merged = (heard if before is None else before.merge(heard)).with_address(self._host, address)
+        if before is not None and dict(self.merged.lives).get(self._host) != dict(before.lives).get(self._host):
+            self._is_left_behind, self.left_by = False, frozenset()
         return self.merged != before
 
     def forget(self, process: Hashable, running: Iterable[Hashable]) -> None:

@@ -103,10 +103,10 @@ class Narrator:
         if pulse.schedules is not None:
             self._schedules_of[host] = pulse.schedules
 
-    def release(self, hosts: Collection[str], now: float) -> None:
-        """These have left the job. Their ranks are not lost if they were still running, or had ended well."""
+    def release(self, hosts: Collection[str], now: float, going_on: Collection[str] = ()) -> None:
+        """These have left the job. Their ranks are not lost if they still ran, had ended well, or are `going_on`."""
         running = {host for host, pulse in self.fresh(now).items() if pulse.processes}
-        self._roster.release((running | self.finished()).intersection(hosts))
+        self._roster.release(running.union(self.finished(), going_on).intersection(hosts))
 
     def fresh(self, now: float) -> dict[str, Pulse]:
         """Returns the latest pulses of the hosts that are not silent."""
