@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import os
 import sys
+import weakref
 from typing import Any, Literal
 
 from hermod import _core
@@ -13,6 +14,17 @@ __all__ = ["CoflowType", "Order", "bind", "configure"]
 
 CoflowType = Literal["ep", "pp", "dp", "param"]
 Order = Literal["type", "micro_batch"]
+
+
+class _Manual:
+    """What the program has set itself, and `theseus run --hermod` therefore leaves alone."""
+
+    def __init__(self) -> None:
+        self.types: weakref.WeakKeyDictionary[Any, CoflowType | None] = weakref.WeakKeyDictionary()
+        self.order: Order | None = None
+
+
+manual = _Manual()
 
 
 def bind(group: Any, type: CoflowType | None) -> None:
@@ -25,6 +37,18 @@ def bind(group: Any, type: CoflowType | None) -> None:
 
     TypeError: the group is another library's. ValueError: there is no such type.
     """
+    set_type(group, type)
+    if hasattr(group.__class__, "group_name"):  # only torch's groups are found automatically
+        manual.types[group] = type
+
+
+def runs_on_theseus(group: Any) -> bool:
+    """Return whether tags reach the traffic of a group."""
+    return hasattr(group, "bind_coflow") or bool(_names_in_nccl(group))
+
+
+def set_type(group: Any, type: CoflowType | None) -> None:
+    """Bind a group without recording that as the program's choice."""
     names = _names_in_nccl(group)
     for name in names:
         _core.bind_name(name, type)
@@ -73,3 +97,4 @@ def configure(
     if order not in ("type", "micro_batch"):
         raise ValueError(f"configure: there is no order {order!r}; there are 'type' and 'micro_batch'")
     _core.configure(micro_batches, layers, stages, classes, order == "micro_batch")
+    manual.order = order

@@ -26,11 +26,13 @@ class Steps:
 
     has_stepped: set by every step and by every optimizer; Hermod clears it
     on_optimizer: called for each step that the optimizers count after a warm-up, in a process with communicators
+    observer: called with each optimizer that has stepped in eager code; it must not raise
     """
 
     def __init__(self) -> None:
         self.has_stepped = False
         self.on_optimizer: Callable[[], None] = lambda: None
+        self.observer: Callable[[Any], None] | None = None
         self._explicit = self._by_optimizers = 0
         self._in_step: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._is_hooked = self._is_inside = self._is_incomplete = False
@@ -63,6 +65,8 @@ class Steps:
             cuda: Any = torch.cuda
             self._is_incomplete |= cuda.is_initialized() and cuda.is_current_stream_capturing()
             self._after(optimizer)
+            if self.observer is not None:
+                self.observer(optimizer)
 
         def stop_counting() -> None:
             self._is_incomplete = True

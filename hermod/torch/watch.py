@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
@@ -11,8 +12,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from hermod import _core
-from hermod.tags import bind
-from hermod.torch.data_parallel import watch_ddp, watch_fsdp
+from hermod.tags import CoflowType, bind, manual, runs_on_theseus, set_type
+from hermod.torch.data_parallel import fsdp_groups, watch_ddp, watch_fsdp
 from hermod.torch.hooks import Hook, hook_module
 from hermod.torch.layers import Layers
 from theseus_common.steps import steps
@@ -37,6 +38,8 @@ class _Iterations:
 
 
 _iterations: _Iterations | None = None
+# The values hold no modules, so that watching does not keep a model alive.
+watched: weakref.WeakKeyDictionary[nn.Module, Watch] = weakref.WeakKeyDictionary()
 
 
 class Watch:
@@ -46,18 +49,24 @@ class Watch:
         global _iterations
         _iterations = _iterations or _Iterations()
         self._job = _iterations
-        self._layers = layers
+        self._first, self._last = layers.first, layers.last
         self._iteration = -1
         self._micro_batch = -1
         self._forward = False
         self._at = _core.coflow()
-        self._backward_batch: int | None = None
+        self._batch_of_pass: int | None = None
+        self._backward = False
         self._handles = hook_module(model, self._begin, self._end)
-        for layer, number in layers.numbers.items():
-            self._handles += hook_module(layer, partial(self._enter, number), partial(self._leave, number))
+        self._hook_layers(layers)
         for module in model.modules():
             if isinstance(module, DistributedDataParallel):
-                watch_ddp(module, layers, self._place_bucket)
+                watch_ddp(module, module.process_group, layers, self._place_request, self._restore)
+        watch_fsdp(model, layers, self._place_request, self._restore)
+        watched[model] = self
+
+    def _hook_layers(self, layers: Layers) -> None:
+        for layer, number in layers.numbers.items():
+            self._handles += hook_module(layer, partial(self._enter, number), partial(self._leave, number))
 
     def remove(self) -> None:
         """Removes the module hooks."""
@@ -69,11 +78,11 @@ class Watch:
         self._micro_batch = self._micro_batch + 1 if iteration == self._iteration else 0
         self._iteration = iteration
         self._forward = True
-        self._place(self._micro_batch, self._layers.first, False)
+        self._place(self._micro_batch, self._first, False)
 
     def _end(self, model: nn.Module, _: Any, output: Any) -> None:
         self._forward = False
-        self._on_gradients(output, self._layers.last)
+        self._on_gradients(output, self._last)
 
     def _enter(self, layer: int, *_: Any) -> None:
         # A layer that runs while its model does not is computed anew for the backward pass (checkpointing).
@@ -94,15 +103,15 @@ class Watch:
 
     def _place(self, micro_batch: int, layer: int, backward: bool) -> None:
         self._at = _core.coflow(micro_batch=micro_batch, layer=layer, backward=backward)
-        self._backward_batch = micro_batch if backward else None
+        self._batch_of_pass, self._backward = micro_batch, backward
         _core.place(self._at)
 
-    def _place_bucket(self, layer: int | None) -> None:
-        """At the gradients of `layer`; None: back where the pass was."""
-        if layer is None:
-            _core.place(self._at)
-        else:
-            _core.place(_core.coflow(micro_batch=self._backward_batch, type="dp", layer=layer, backward=True))
+    def _place_request(self, group: Any, type: CoflowType | None, layer: int) -> None:
+        backward = self._backward or type == "dp"
+        _core.place(_core.coflow(micro_batch=self._batch_of_pass, type=type, layer=layer, backward=backward))
+
+    def _restore(self) -> None:
+        _core.place(self._at)
 
 
 def watch(model: Any, *, layers: Sequence[nn.Module] | None = None, first_layer: int | None = None) -> Watch:
@@ -127,9 +136,13 @@ def watch(model: Any, *, layers: Sequence[nn.Module] | None = None, first_layer:
             layers=layers,
             first_layer=model.stage_index * count if first_layer is None else first_layer,
         )
-    found = Layers(model, layers, first_layer or 0)
-    watch_fsdp(model, found)
-    return Watch(model, found)
+    for group, role in fsdp_groups(model):
+        if group not in manual.types and runs_on_theseus(group):
+            set_type(group, role)
+    for other, earlier in list(watched.items()):
+        if type(earlier) is not Watch and (other in model.modules() or model in other.modules()):
+            earlier.remove()  # the program's own watch replaces an automatic one
+    return Watch(model, Layers(model, layers, first_layer or 0))
 
 
 def _tensors(output: Any) -> Iterator[torch.Tensor]:

@@ -65,6 +65,9 @@ def run(  # lizard forgives: its parameters are the command's options
     no_healing: Annotated[
         bool, typer.Option("--no-healing", help="Neither seek nor avoid slow NICs; NCCL keeps its own transport.")
     ] = False,
+    hermod: Annotated[
+        bool, typer.Option("--hermod", help="Find a PyTorch job's model and groups, and send urgent traffic first.")
+    ] = False,
 ) -> None:
     """Run a program with Theseus' libnccl.so.2 loaded before any other NCCL.
 
@@ -82,6 +85,8 @@ def run(  # lizard forgives: its parameters are the command's options
         changes["THESEUS_REPLACE_GLOO"] = "1"
     if tune:
         changes["THESEUS_TUNE"] = "1"
+    if hermod:
+        changes |= _hermod_settings(environment, sees_calls=replace_gloo or chosen is drop_in_settings)
     if no_healing:
         changes["THESEUS_HEALING"] = "off"
     if near_nics:
@@ -106,6 +111,14 @@ def _refuse_conflicts(*, net_plugin: bool, watch: bool, replace_gloo: bool, tune
         raise Failure("--tune must see the program's calls, so it excludes --watch and --net-plugin", exit_code=2)
     if no_healing and net_plugin:
         raise Failure("--no-healing leaves the net plugin out, so it excludes --net-plugin", exit_code=2)
+
+
+def _hermod_settings(environment: Mapping[str, str], *, sees_calls: bool) -> dict[str, str]:
+    if not sees_calls:
+        raise Failure("--hermod must see the program's calls, so it excludes --watch and --net-plugin", exit_code=2)
+    if environment.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
+        raise Failure("--hermod needs torch to load its extensions: unset TORCH_DEVICE_BACKEND_AUTOLOAD")
+    return {"HERMOD_AUTO": "1"}
 
 
 def with_step_hook(python_path: str) -> str:

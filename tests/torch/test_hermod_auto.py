@@ -1,0 +1,75 @@
+"""`theseus run --hermod` finds the roles that a program has configured, and changes no loss."""
+
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from benchmarks.rigs.cluster import THESEUS
+
+HERE = Path(__file__).parent
+ALL = "[0, 1, 2, 3]"
+
+
+def theseus_run(*arguments, **variables):
+    variables |= {"PYTHONPATH": str(HERE.parents[1]), "LOCAL_WORLD_SIZE": "2", "OMP_NUM_THREADS": "1"}
+    command = [*THESEUS, "run", *map(str, arguments)]
+    return subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, timeout=200, check=False)
+
+
+def train(ranks, names, *options):
+    """Returns the losses and norms, and what Hermod said."""
+    with tempfile.TemporaryDirectory() as folder:
+        done = theseus_run(*options, "--", sys.executable, HERE / "auto_program.py", ranks, folder, *names)
+    assert done.returncode == 0, done.stderr
+    values = re.findall(r"loss \S+ norm \S+", done.stdout)
+    assert len(values) >= 3 * len(names)
+    return values, re.findall(r"^hermod: (.*)", done.stderr, re.MULTILINE)
+
+
+def check(ranks, expected):
+    values, said = train(ranks, expected, "--replace-gloo", "--hermod")
+    assert len(said) == len(expected), said
+    for line, end in zip(said, expected.values(), strict=True):
+        assert line.endswith(end), said
+    assert train(ranks, expected, "--replace-gloo") == (values, [])
+
+
+@pytest.mark.slow
+def test_roles_and_losses():
+    expected = {
+        "moe": "has a known role; name them with hermod.bind",
+        "buckets": f"DistributedDataParallel (layers 2, stages 1, micro-batches 4); groups: dp {ALL}",
+        "experts": f"groups: ep {ALL}",
+        "pipeline": f"(layers 8, stages 4, micro-batches 4); groups: pp {ALL}",
+        "hsdp": "(layers 2, stages 1, micro-batches 1); groups: dp [0, 2], param [0, 1]",
+        "tp_fsdp": "groups: param [0, 2]",
+        "compiled_inside": f"micro-batches 4); groups: dp {ALL}",
+        "manual_tag": f"groups: param {ALL}",
+        "manual_watch": f"watched already (layers 2, stages 1, micro-batches not counted); groups: param {ALL}",
+        "late_watch": f"groups: dp {ALL}",
+        "manual_bind": f"groups: pp {ALL} (bound by the program); the program's own configure() applies",
+        "unsearchable": "NotImplementedError: no children",
+    }
+    check(4, expected)
+
+
+@pytest.mark.exhaustive
+def test_compiled_models():
+    check(2, {"compiled_outside": "dp [0, 1]", "compiled_function": "dp [0, 1]", "compiled_layers": "param [0, 1]"})
+
+
+@pytest.mark.exhaustive
+def test_it_says_why_it_does_nothing():
+    [said] = train(2, ["ddp"], "--hermod")[1]
+    assert said.endswith("add --replace-gloo")
+    assert "hermod: did nothing" in theseus_run("--hermod", sys.executable, "-c", "import torch", RANK="0").stderr
+
+
+def test_it_must_see_the_calls():
+    done = theseus_run("--hermod", "--watch", "true")
+    assert done.returncode == 2 and "--hermod must see" in done.stderr
