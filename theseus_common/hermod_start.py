@@ -35,21 +35,32 @@ class _Guard:
                 self._job = self._load()
             self._say(self._job.after_step(optimizer))
         except Exception as error:
-            steps.observer = None
-            self._say(f"stopped looking for models: {type(error).__name__}: {error}")
+            self._stop(error)
 
     def at_exit(self) -> None:
         if steps.observer is None or os.getpid() != self._pid:
             return
         if self._job is None:
             self._say("did nothing: no torch.optim optimizer has stepped outside torch.compile")
-        else:
+            return
+        try:
             self._say(self._job.finish())
+        except Exception as error:
+            self._stop(error)
+
+    def _stop(self, error: Exception) -> None:
+        """Every rank reports its own error, since rank 0 may have another model."""
+        steps.observer = None
+        _print(f"rank {self._rank} stopped looking for models: {type(error).__name__}: {error}")
 
     def _say(self, text: str | None) -> None:
         if text and self._rank == "0":
-            with contextlib.suppress(OSError, ValueError):  # stderr may be closed
-                print(f"hermod: {text}\n", end="", file=sys.stderr, flush=True)
+            _print(text)
+
+
+def _print(text: str) -> None:
+    with contextlib.suppress(OSError, ValueError):  # stderr may be closed
+        print(f"hermod: {text}\n", end="", file=sys.stderr, flush=True)
 
 
 def start(load: Callable[[], Any]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 from typing import Any
 
@@ -10,10 +11,10 @@ from torch import nn
 from torch.autograd.graph import get_gradient_edge
 
 from hermod.tags import CoflowType
-from hermod.torch.hooks import Hook
+from hermod.torch.hooks import Hook, fsdp_units
 from hermod.torch.layers import Layers
 
-__all__ = ["fsdp_groups", "is_sharded", "watch_ddp", "watch_fsdp"]
+__all__ = ["fsdp_groups", "is_sharded", "tags_fsdp_requests", "watch_ddp", "watch_fsdp"]
 
 # Takes the group, the type and the layer of the requests that follow.
 Place = Callable[[Any, CoflowType, int], None]
@@ -41,6 +42,15 @@ class _Tagged:
         self.allocate = inner.allocate
         self._place, self._restore = Hook(place), Hook(restore)
 
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """FSDP2 checks with isinstance whether memory is symmetric, and whether the program may change that."""
+        return type(self.inner)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """A copy is not tagged."""
+        return copy, (self.inner,)
+
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         self._place()
         try:
@@ -54,29 +64,27 @@ def is_sharded(module: nn.Module) -> bool:
     return any(each.__name__ == "FSDPModule" for each in type(module).__mro__)
 
 
-def _units(module: Any) -> list[Any]:
-    """Returns the sets of parameters that a sharded module gathers together."""
-    state = module._get_fsdp_state()
-    units = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
-    return [each for each in units if each is not None]
-
-
 def fsdp_groups(model: nn.Module) -> list[tuple[Any, CoflowType]]:
     """Returns the groups of shards and of replicas. A parameter's mesh would also hold tensor-parallel groups."""
     roles: dict[str, CoflowType] = {"shard_process_group": "param", "replicate_process_group": "dp"}
-    meshes = [unit.mesh_info for module in filter(is_sharded, model.modules()) for unit in _units(module)]
+    meshes = [unit.mesh_info for module in filter(is_sharded, model.modules()) for unit in fsdp_units(module)]
     return [(getattr(mesh, name), role) for mesh in meshes for name, role in roles.items() if hasattr(mesh, name)]
+
+
+def tags_fsdp_requests(model: nn.Module) -> bool:
+    """Returns whether this torch has the collectives that `watch_fsdp` wraps."""
+    units = (unit for module in filter(is_sharded, model.modules()) for unit in fsdp_units(module))
+    return all(hasattr(unit, "_all_gather_comm") for unit in units)
 
 
 def watch_fsdp(model: nn.Module, layers: Layers, place: Place, restore: Callable[[], None]) -> None:
     """Lets each module that fully_shard() was called on say of which layer its parameters and gradients are."""
     roles: dict[str, CoflowType] = {"_all_gather_comm": "param", "_reduce_scatter_comm": "dp"}
     for module in filter(is_sharded, model.modules()):
-        for unit in _units(module):
+        for unit in fsdp_units(module):
             group = getattr(unit.mesh_info, "shard_process_group", None)
             layer = layers.lowest(each.sharded_param for each in unit.fsdp_params)
             for name, role in roles.items():
                 inner = getattr(unit, name, None)  # older releases have none
-                # FSDP2 recognises symmetric memory by the class, which a wrapper would hide.
-                if inner is not None and not type(inner).__name__.startswith("SymmMem"):
+                if inner is not None:
                     setattr(unit, name, _Tagged(inner, partial(place, group, role, layer), restore))

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hermod import _core
 from hermod.tags import CoflowType, bind, manual, runs_on_theseus, set_type
-from hermod.torch.data_parallel import fsdp_groups, watch_ddp, watch_fsdp
+from hermod.torch.data_parallel import fsdp_groups, tags_fsdp_requests, watch_ddp, watch_fsdp
 from hermod.torch.hooks import Hook, hook_module
 from hermod.torch.layers import Layers
 from theseus_common.steps import steps
@@ -136,7 +136,9 @@ def watch(model: Any, *, layers: Sequence[nn.Module] | None = None, first_layer:
             layers=layers,
             first_layer=model.stage_index * count if first_layer is None else first_layer,
         )
-    for group, role in fsdp_groups(model):
+    for group, role in dict.fromkeys(fsdp_groups(model)):
+        if role == "param" and tags_fsdp_requests(model):  # the group's other traffic then stays untagged
+            continue
         if group not in manual.types and runs_on_theseus(group):
             set_type(group, role)
     for other, earlier in list(watched.items()):

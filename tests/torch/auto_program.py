@@ -111,7 +111,7 @@ def unsearchable(run):
         def children(self):
             raise NotImplementedError("no children")
 
-    odd = Odd()
+    odd = Odd() if dist.get_rank() == 0 else None
     layouts.ddp(run)
     del odd
 

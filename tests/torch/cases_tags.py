@@ -5,9 +5,11 @@ from __future__ import annotations
 import copy
 import io
 import pickle
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -166,6 +168,44 @@ def case_a_watched_model_is_copied_saved_scripted_and_exported() -> None:
         assert hermod.current() == place
     assert torch.equal(torch.export.export(model, (batch,)).module()(batch), expected)
     assert torch.allclose(torch.func.vmap(model)(batch), expected)
+
+
+def doubled(module, inputs: tuple[torch.Tensor], output: torch.Tensor) -> torch.Tensor:
+    return output * 2
+
+
+def case_a_model_with_earlier_hooks_is_copied_saved_and_scripted() -> None:
+    model, batch = nn.Sequential(nn.Linear(4, 4)), torch.randn(2, 4)
+    handle = model.register_forward_hook(doubled)
+    hermod.torch.watch(model)
+    expected = model(batch)
+    assert b"hermod" not in pickle.dumps(model)
+    scripted = [torch.jit.script(model)] if hasattr(torch.jit, "script") else []
+    compiled = torch.compile(model, backend="eager", fullgraph=True)
+    for other in (copy.deepcopy(model), pickle.loads(pickle.dumps(model)), compiled, *scripted):
+        assert torch.equal(other(batch), expected)
+    handle.remove()
+    assert torch.equal(model(batch) * 2, expected)
+
+
+def case_an_output_is_saved_without_a_warning() -> None:
+    hermod.torch.watch(model := Model())
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "backward hook")
+        torch.save(model(torch.ones(4)), io.BytesIO())
+
+
+def case_fsdp2_keeps_its_options_and_its_group_unbound() -> None:
+    from torch.distributed.fsdp import fully_shard
+
+    model = fully_shard(Model())
+    with patch.dict(hermod.torch.watch.__globals__, set_type=lambda _, role: bound.append(role)):
+        bound: list[str] = []
+        hermod.torch.watch(model)
+    if hasattr(model, "set_custom_all_gather"):
+        assert not bound
+        model.set_allocate_memory_from_process_group_for_comm(False)
+    train(model)
 
 
 def case_fsdp2() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-# hermod may not import theseus_py, so it has a file of its own for the hook tables of modules.
+# hermod may not import theseus_py, so it has a file of its own for the hook tables of modules and FSDP2's state.
 ALLOWED = {"theseus_py/torch/compat.py", "hermod/torch/hooks.py"}
 
 

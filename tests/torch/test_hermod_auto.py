@@ -6,10 +6,12 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from benchmarks.rigs.cluster import THESEUS
+from theseus_common.hermod_start import _Guard
 
 HERE = Path(__file__).parent
 ALL = "[0, 1, 2, 3]"
@@ -68,6 +70,12 @@ def test_it_says_why_it_does_nothing():
     [said] = train(2, ["ddp"], "--hermod")[1]
     assert said.endswith("add --replace-gloo")
     assert "hermod: did nothing" in theseus_run("--hermod", sys.executable, "-c", "import torch", RANK="0").stderr
+
+
+def test_every_rank_reports_its_error(monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "torch", Mock(**{"distributed.get_rank.return_value": 3}))
+    _Guard(Mock(side_effect=ImportError("no hermod"))).after_step(None)
+    assert capsys.readouterr().err == "hermod: rank 3 stopped looking for models: ImportError: no hermod\n"
 
 
 def test_it_must_see_the_calls():
