@@ -10,7 +10,7 @@ import pytest
 
 dist = pytest.importorskip("torch.distributed", reason="torch is not installed: pip install torch")
 
-from theseus_py.torch.tickets import answering, ask, take_from_rank_0  # noqa: E402
+from theseus_py.torch.tickets import answering, arrive, ask, take_from_rank_0  # noqa: E402
 
 
 class Store:
@@ -45,9 +45,19 @@ def test_only_the_newer_of_two_waiting_processes_gets_the_answer():
     store, asking = dist.HashStore(), []
     with ThreadPoolExecutor(2) as threads:
         for count in (1, 2):
-            asking.append(threads.submit(ask, store, 1, 60))
+            asking.append(threads.submit(ask, store, 1, arrive(store, 1), 60))
             while store.add("theseus/tickets", 0) < count:
                 time.sleep(0.001)
         with answering(store, 2, b"an id"):
             assert asking[1].result() == b"an id"
             assert "its newer process" in str(asking[0].exception())
+
+
+def test_rank_0_writes_nothing_to_a_file_store_while_it_waits(tmp_path):
+    store = dist.PrefixStore("group", dist.FileStore(str(tmp_path / "store"), -1))
+    before = (tmp_path / "store").read_bytes()
+    with answering(store, 2, b"first"):
+        pass
+    assert (tmp_path / "store").read_bytes() == before
+    with answering(store, 2, b"second"):
+        assert ask(store, 1, arrive(store, 1), 60) == b"second"

@@ -118,7 +118,7 @@ def decline(store: Any, rank: int, size: int, timeout: float, choice: str) -> No
         return
     counter, deadline = f"theseus/declined/{os.urandom(8).hex()}", time.monotonic() + limit
     with tickets.answering(store, size, _answer(choice, _DECLINED, counter.encode())):
-        while store.add(counter, 0) < size - 1:
+        while tickets.read_counter(store, counter) < size - 1:
             if time.monotonic() > deadline:
                 raise JoinTimeout(
                     f"cannot join the process group: a rank did not come within {limit:g} s ({ALL_MUST_REPLACE})"
@@ -179,9 +179,7 @@ def _tell_of_idle_variables() -> None:
 
 def note_host_of(store: Any) -> None:
     """All ranks reach the host of a TCP store, so the interface that leads there is a good one."""
-    while (inner := getattr(store, "underlying_store", None)) is not None:
-        store = inner
-    if isinstance(host := getattr(store, "host", None), str):
+    if isinstance(host := getattr(tickets.innermost(store), "host", None), str):
         _core.note_root(host)
 
 

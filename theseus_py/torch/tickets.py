@@ -51,6 +51,21 @@ def take_from_rank_0(store: Any, key: str, limit: float, hint: str = "") -> byte
     return value
 
 
+def innermost(store: Any) -> Any:
+    """Return the store behind all prefixes."""
+    while (inner := getattr(store, "underlying_store", None)) is not None:
+        store = inner
+    return store
+
+
+def read_counter(store: Any, key: str) -> int:
+    """Return what has been added to a key."""
+    if not isinstance(innermost(store), dist.FileStore):
+        return int(store.add(key, 0))
+    # There, even adding 0 appends a record, and a process that is killed within one hangs all later readers.
+    return int(store.get(key)) if store.check([key]) else 0
+
+
 def _answer_key(ticket: int) -> str:
     return f"theseus/answer/{ticket}"
 
@@ -70,7 +85,7 @@ def ask(store: Any, rank: int, arrival: int, limit: float, hint: str = "") -> by
     while True:
         # An id grants access to the group, so it must not stay in the store.
         answer = take_from_rank_0(store, _answer_key(store.add(_TICKETS, 1)), limit, hint)
-        if store.add(_seat_key(rank), 0) > arrival:
+        if read_counter(store, _seat_key(rank)) > arrival:
             raise dist.DistBackendError(f"rank {rank} joined twice, and its newer process has taken this one's place")
         if (answer, rank) not in _used:
             _used.append((answer, rank))
@@ -96,13 +111,13 @@ def answering(store: Any, size: int, answer: bytes) -> Iterator[None]:
 
     def serve() -> None:
         try:
-            answered, pause = store.add(_ANSWERED, 0), 0.0005
+            answered, pause = read_counter(store, _ANSWERED), 0.0005
             while True:
-                drawn = store.add(_TICKETS, 0)
+                drawn = read_counter(store, _TICKETS)
                 for ticket in range(answered + 1, drawn + 1):
                     store.set(_answer_key(ticket), answer)
                 if drawn != answered:
-                    store.add(_ANSWERED, drawn - store.add(_ANSWERED, 0))
+                    store.add(_ANSWERED, drawn - read_counter(store, _ANSWERED))
                 answered, pause = drawn, min(1.5 * pause, 0.05)
                 if stop.wait(pause):
                     return
