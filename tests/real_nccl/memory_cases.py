@@ -59,19 +59,15 @@ def pinned_as_nccl_takes_it(rank):
     return results
 
 
-def shorten_the_limit(rank):
-    """Only after the join, which has the same limit and may be slow."""
-    os.environ["THESEUS_INIT_TIMEOUT"] = "1"
-    rank.nccl.ncclResetDebugInit()
-
-
 def mixed(rank, call, kinds, blocking=1, sender_leaves=False):
     """Returns the communicator's error. Before it, ranks agree on both kinds, and NCCL makes its connections."""
+    # A communicator keeps the limit that it was made with. The first one waits for the processes to start.
+    rank.check(rank.nccl.ncclCommDestroy(rank.join()))
+    os.environ["THESEUS_INIT_TIMEOUT"] = "15"
     comm, data = rank.join(blocking=blocking), buffer_in(rank, kinds[rank.number])
     for each in (buffer_in(rank, kind) for kind in ("pageable", "gpu", "pageable")):
         rank.check(CALLS[call](rank, comm, each), comm)
         rank.synchronize()
-    shorten_the_limit(rank)
     result = CALLS[call](rank, comm, data)
     if sender_leaves and rank.number == 1:
         return rank.nccl.ncclCommDestroy(comm), ""
@@ -86,7 +82,7 @@ def mixed(rank, call, kinds, blocking=1, sender_leaves=False):
 
 
 def calls_that_only_seem_mismatched(rank, seconds):
-    """Each pattern has a communicator of its own. Returns their states after the check has had time to fail them."""
+    """Each pattern has a communicator of its own. Returns their states after the check has had time to warn."""
     comms = opposite, refused = rank.join(), rank.join()
     on_gpu, on_host = buffer_in(rank, "gpu", [2 * rank.number]), buffer_in(rank, "pageable", [3 * rank.number])
     rank.nccl.ncclGroupStart()
@@ -97,7 +93,6 @@ def calls_that_only_seem_mismatched(rank, seconds):
         options = with_values(CollConfig.default(), {"launchCompletionEvent": rank.made_by("cuEventCreate", 2)})
         arguments = pointer(on_host), pointer(on_host), size(1), FLOAT32, SUM, refused, rank.stream, options
         assert rank.nccl.ncclAllReduceConfig(*arguments) == INVALID_ARGUMENT
-    shorten_the_limit(rank)
     time.sleep(seconds if rank.number == 0 else 0)  # rank 1 is then a GPU call ahead, and rank 0 the refused one
     rank.check(all_reduce(rank, refused, on_gpu))
     rank.synchronize()
