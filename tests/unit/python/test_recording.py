@@ -193,12 +193,16 @@ def test_failover_is_seen_in_the_bytes_that_it_resends(reads, found):
     assert not failover.take({}, ())
 
 
-def test_failover_gains_only_while_it_moves_far_more_than_the_nic_could():
-    failover, gains = Failover(), []
-    for rate in (300, 300, 300, 300, 150):
+@pytest.mark.parametrize(
+    ("rates", "gaining"),
+    [([300] * 6 + [150], [5]), ([300, -20] * 6, [10]), ([300, -20, -20, -20] * 9, [])],
+    ids=["alone", "in turns with a plan", "rarely"],
+)
+def test_failover_gains_only_while_it_moves_far_more_than_the_nic_could(rates, gaining):
+    failover = Failover()
+    for second, rate in enumerate(rates):
         failover.take({1: rate, 2: rate}, [1, 2])
-        gains.append(failover.gained({1: 100.0}))
-    assert gains == [(), (), (), (1,), ()]
+        assert failover.gained({1: 100.0}) == ((1,) if second in gaining else ())
 
 
 def test_resent_bytes_count_for_both_ends_of_their_flow():

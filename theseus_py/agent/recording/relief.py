@@ -14,6 +14,8 @@ _RELIEVED = 0.8  # of its usual share; one of two NICs keeps two thirds of that 
 # Without a detour, a slow NIC falls behind only during a call, and then sends alone.
 _READS_IN_A_ROW = 4
 _SURE_GAIN = 2.0  # over a slow NIC's speed, which is known only roughly
+# Not in a row: while a plan is on trial, it takes turns with failover.
+_GAINING_READS, _KEPT_READS = 6, 15
 _READS_OF_SPAN = 10
 _IDLE = 0.05  # of the bytes of a usual read
 
@@ -29,14 +31,19 @@ class Failover:
 
         `resent` has, for both ends of each active flow, the bytes a second resent since the last read minus those sent.
         """
-        self._rates = {nic: self._rates.get(nic, (0,) * _READS_IN_A_ROW) for nic in slow}
+        self._rates = {nic: self._rates.get(nic, (0,) * _KEPT_READS) for nic in slow}
         if resent:
             self._rates = {nic: (*rates[1:], resent.get(nic, 0)) for nic, rates in self._rates.items()}
-        return tuple(nic for nic, rates in self._rates.items() if min(rates) > 0)
+        return tuple(nic for nic, rates in self._rates.items() if min(rates[-_READS_IN_A_ROW:]) > 0)
 
     def gained(self, speeds: Mapping[int, float]) -> tuple[int, ...]:
         """Returns the NICs of which far more keeps being resent than they could carry at these bytes a second."""
-        return tuple(nic for nic, rates in self._rates.items() if min(rates) > _SURE_GAIN * speeds.get(nic, 0) > 0)
+        found = []
+        for nic, rates in self._rates.items():
+            gains = [rate > _SURE_GAIN * speeds.get(nic, 0) > 0 for rate in rates]
+            if gains[-1] and sum(gains) >= _GAINING_READS:
+                found.append(nic)
+        return tuple(found)
 
 
 class Relief:
