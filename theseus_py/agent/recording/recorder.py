@@ -49,6 +49,7 @@ _LINES: msgspec.json.Decoder[AnyLine] = msgspec.json.Decoder(AnyLine)
 _TICK_SECONDS = 0.25
 _QUIET_TICK_SECONDS = 0.5  # while the network is healthy
 _SCHEDULES_AGAIN = 16  # pulses, in case a voter has missed them
+_DEAD_HEALTH = 0.1  # a NIC this slow may count as dead, when probes time out behind its queue
 _READING_SECONDS = 5.0
 _LEADERLESS_SECONDS = 10.0  # after which a host writes down its own troubles
 
@@ -188,7 +189,7 @@ class Recorder:
     def _own_gains(self) -> tuple[int, ...]:
         """The net plugin times its detours. Rail failover's gain follows from the bytes that it moves."""
         found = self.findings()
-        speeds = {each["id"]: each["health"] * found.rate for each in found.slow if self._lacks_nccl}
+        speeds = {each["id"]: (each["health"] or _DEAD_HEALTH) * found.rate for each in found.slow if self._lacks_nccl}
         return self._meter.gained(found.published) + self._failover.gained(speeds)
 
     def _own_relieved(self) -> tuple[int, ...]:
