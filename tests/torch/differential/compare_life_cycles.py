@@ -200,7 +200,9 @@ class Run(contextlib.ExitStack):
             self.on_all(self.life.jobs[0], "train")
 
         def has_healed():
-            return any('"what":"healed"' in file.read_text() for file in self.folder.glob("*.jsonl"))
+            # Failover alone may heal, so plans must also have reached the ranks.
+            records = "".join(file.read_text() for file in self.folder.glob("*.jsonl"))
+            return '"what":"healed"' in records and '"schedule":"heal.' in records
 
         self.until("only the first job's hosts are left", lambda: self.most_members() == len(self.life.jobs[0]), train)
         train()

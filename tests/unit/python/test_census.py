@@ -63,7 +63,9 @@ def test_a_host_that_has_returned_stays_with_a_job_that_hangs():
     agents.run("abc")
     agents.rosters["x"].hear(agents.rosters["a"].merged, "127.0.0.1:1")
     assert agents.rosters["x"].left_by == set("abc")
+    late = agents.rosters["a"].merged
     agents.run("abc", "abx")
+    agents.rosters["x"].hear(late, "127.0.0.1:1")
     assert not agents.rosters["x"].left_by
     assert agents.run("ax", is_calling=False)["x"] == "abcx"
 

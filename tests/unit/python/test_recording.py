@@ -189,8 +189,8 @@ def test_the_counters_show_whether_traffic_has_left_a_slow_nic(healthy, slow, is
 )
 def test_failover_is_seen_in_the_bytes_that_it_resends(reads, found):
     failover = Failover()
-    assert {nic for resent in reads * 10 for nic in failover.take(resent, {1})} == found
-    assert not failover.take({}, ())
+    assert {nic for resent in reads * 10 for nic in failover.take(resent, {1}, {})} == found
+    assert not failover.take({}, (), {})
 
 
 @pytest.mark.parametrize(
@@ -201,8 +201,8 @@ def test_failover_is_seen_in_the_bytes_that_it_resends(reads, found):
 def test_failover_gains_only_while_it_moves_far_more_than_the_nic_could(rates, gaining):
     failover = Failover()
     for second, rate in enumerate(rates):
-        failover.take({1: rate, 2: rate}, [1, 2])
-        assert failover.gained({1: 100.0}) == ((1,) if second in gaining else ())
+        failover.take({1: rate, 2: rate}, [1, 2], {1: 100.0})
+        assert failover.gained == ((1,) if second in gaining else ())
 
 
 def test_resent_bytes_count_for_both_ends_of_their_flow():

@@ -50,7 +50,8 @@ class Roster:
     def hear(self, heard: Members, address: str) -> bool:
         """Merges a list, and returns whether that has changed `merged`. `address` is this agent's."""
         if self._host in heard.gone and heard.census:
-            self._is_left_behind, self.left_by = True, heard.hosts
+            if self.merged is None or self._life_in(heard) > self._life_in(self.merged):  # else it has returned since
+                self._is_left_behind, self.left_by = True, heard.hosts
             return False
         if self._host not in heard.hosts:
             _log.warning("ignoring a member list that does not include this host")
@@ -71,10 +72,13 @@ class Roster:
             self._is_left_behind &= self.merged.hosts == before.hosts and not before.hosts <= connected
         return self.merged is not before
 
+    def _life_in(self, members: Members) -> int:
+        return dict(members.lives).get(self._host, 0)
+
     def _merge(self, heard: Members, address: str) -> bool:
         before = self.merged
         self.merged = (heard if before is None else before.merge(heard)).with_address(self._host, address)
-        if before is not None and dict(self.merged.lives).get(self._host) != dict(before.lives).get(self._host):
+        if before is None or self._life_in(self.merged) != self._life_in(before):
             self._is_left_behind, self.left_by = False, frozenset()
         return self.merged != before
 

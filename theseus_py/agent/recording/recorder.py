@@ -169,14 +169,15 @@ class Recorder:
         findings, facts = self._hardware.report(self._own_name, [nic.name for nic in meter.nics if meter.sent_by(nic)])
         if meter.yields:
             findings += low_priority_notes(with_names(self.findings().causes, self.names))
-        failed_over = self._failover.take(meter.last_resent, self.findings().published)
+        failed_over = self._failover.take(meter.last_resent, self.findings().published, self._slow_speeds())
+        gained = meter.gained(self.findings().published) + self._failover.gained
         pulse = Pulse(
             self.name, self._history.last, self._names.digest, meter.processes,
             tuple(Nic(each.name, each.rate) for each in meter.nics), meter.steps, meter.sent,
             healing_map(agent.rank_reports(), self.findings()), troubles, self._schedules if is_news else None,
             meter.earlier_steps, self._own_relieved(), findings=findings, hardware=facts.encode(),
             counted_steps=meter.counted_steps, failures=meter.failures, succeeded=meter.has_succeeded,
-            spans=meter.spans, gained=self._own_gains(), failed_over=failed_over,
+            spans=meter.spans, gained=gained, failed_over=failed_over,
             partners=tuple(host for each in clients for host in each.connected.partners),
             file=self._file.path.name if self._is_open and self._file and not self._problem() else "",
         )  # fmt: skip
@@ -186,11 +187,10 @@ class Recorder:
     def _lacks_nccl(self) -> bool:
         return {each.library for each in self._schedules} == {"theseus"}
 
-    def _own_gains(self) -> tuple[int, ...]:
-        """The net plugin times its detours. Rail failover's gain follows from the bytes that it moves."""
+    def _slow_speeds(self) -> dict[int, float]:
+        """Rail failover's gain follows from these. There are none under NCCL, as the net plugin times its detours."""
         found = self.findings()
-        speeds = {each["id"]: (each["health"] or _DEAD_HEALTH) * found.rate for each in found.slow if self._lacks_nccl}
-        return self._meter.gained(found.published) + self._failover.gained(speeds)
+        return {each["id"]: (each["health"] or _DEAD_HEALTH) * found.rate for each in found.slow if self._lacks_nccl}
 
     def _own_relieved(self) -> tuple[int, ...]:
         """Follows the NICs' loads. Our own plans and failover lower them too, but are no detours of the net plugin."""

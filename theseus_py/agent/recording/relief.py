@@ -25,25 +25,26 @@ class Failover:
 
     def __init__(self) -> None:
         self._rates: dict[int, tuple[int, ...]] = {}  # of the latest reads
+        self._gains: dict[int, tuple[bool, ...]] = {}  # each judged by the speed of its time
 
-    def take(self, resent: Mapping[int, int], slow: Collection[int]) -> tuple[int, ...]:
+    def take(self, resent: Mapping[int, int], slow: Collection[int], speeds: Mapping[int, float]) -> tuple[int, ...]:
         """Returns the slow NICs most of whose bytes keep being resent.
 
         `resent` has, for both ends of each active flow, the bytes a second resent since the last read minus those sent.
+        `speeds` has the bytes a second that slow NICs can carry, where known.
         """
-        self._rates = {nic: self._rates.get(nic, (0,) * _KEPT_READS) for nic in slow}
+        self._rates = {nic: self._rates.get(nic, (0,) * _READS_IN_A_ROW) for nic in slow}
+        self._gains = {nic: self._gains.get(nic, (False,) * _KEPT_READS) for nic in slow}
         if resent:
+            for nic, gains in self._gains.items():
+                self._gains[nic] = *gains[1:], resent.get(nic, 0) > _SURE_GAIN * speeds.get(nic, 0) > 0
             self._rates = {nic: (*rates[1:], resent.get(nic, 0)) for nic, rates in self._rates.items()}
-        return tuple(nic for nic, rates in self._rates.items() if min(rates[-_READS_IN_A_ROW:]) > 0)
+        return tuple(nic for nic, rates in self._rates.items() if min(rates) > 0)
 
-    def gained(self, speeds: Mapping[int, float]) -> tuple[int, ...]:
-        """Returns the NICs of which far more keeps being resent than they could carry at these bytes a second."""
-        found = []
-        for nic, rates in self._rates.items():
-            gains = [rate > _SURE_GAIN * speeds.get(nic, 0) > 0 for rate in rates]
-            if gains[-1] and sum(gains) >= _GAINING_READS:
-                found.append(nic)
-        return tuple(found)
+    @property
+    def gained(self) -> tuple[int, ...]:
+        """The NICs of which far more keeps being resent than they could carry."""
+        return tuple(nic for nic, gains in self._gains.items() if gains[-1] and sum(gains) >= _GAINING_READS)
 
 
 class Relief:
