@@ -172,22 +172,22 @@ def case_fsdp2_equals_itself_and_is_tagged_when_watched() -> None:
     from torch.distributed._composable.fsdp import fully_shard
 
     import hermod.torch
-    from hermod.torch import data_parallel
 
     def build() -> nn.Module:
         torch.manual_seed(0)
         return fully_shard(nn.Linear(8, 4), mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),)))
 
     expected, model, kinds = train(build(), 2, clip=False), build(), []
+    name = "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
 
-    def gather(*args: Any, original: Any = dist.all_gather_into_tensor, **kwargs: Any) -> Any:
+    def gather(*args: Any, original: Any = getattr(dist, name), **kwargs: Any) -> Any:
         kinds.append(str(hermod.current()))
         return original(*args, **kwargs)
 
     # Releases without hooks for FSDP2's calls get their whole group bound.
-    with mock.patch.object(data_parallel, "bind", lambda _, kind: kinds.append(f"type={kind!r}")):
+    with mock.patch.dict(hermod.torch.watch.__globals__, set_type=lambda _, kind: kinds.append(f"type={kind!r}")):
         watch = hermod.torch.watch(model)
-    with mock.patch.object(dist, "all_gather_into_tensor", gather):
+    with mock.patch.object(dist, name, gather):
         assert train(model, 2, clip=False) == expected
     watch.remove()
     assert any("type='param'" in each for each in kinds), kinds
