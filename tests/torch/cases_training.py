@@ -179,8 +179,9 @@ def case_fsdp2_equals_itself_and_is_tagged_when_watched() -> None:
 
     expected, model, kinds = train(build(), 2, clip=False), build(), []
     name = "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
+    original = getattr(dist, name)
 
-    def gather(*args: Any, original: Any = getattr(dist, name), **kwargs: Any) -> Any:
+    def gather(*args: Any, **kwargs: Any) -> Any:
         kinds.append(str(hermod.current()))
         return original(*args, **kwargs)
 

@@ -60,7 +60,7 @@ def innermost(store: Any) -> Any:
 
 def read_counter(store: Any, key: str) -> int:
     """Return what has been added to a key."""
-    if not isinstance(innermost(store), dist.FileStore):
+    if not isinstance(innermost(store), dist.FileStore):  # type: ignore[attr-defined]
         return int(store.add(key, 0))
     # There, even adding 0 appends a record, and a process that is killed within one hangs all later readers.
     return int(store.get(key)) if store.check([key]) else 0
