@@ -62,7 +62,7 @@ def test_several_senders_congest_a_port_as_fast_as_theirs(priorities: bool, tmp_
 
 def test_cleared_marks_are_named(tmp_path: Path) -> None:
     if lacking("nft") is not None or shutil.which("nft") is None:
-        pytest.skip("clearing marks needs nf_tables and the nft command")
+        pytest.skip("clearing marks needs nf_tables and the nft command: run make test-services")
     rules = "add table t; add chain t c { type filter hook prerouting priority 0; }; add rule t c ip dscp set 0"
     with Testbed(2, 1, priorities=True) as bed:
         assert Output(bed, 1, ["nft", rules], tmp_path).process.wait(30) == 0

@@ -72,7 +72,7 @@ def test_the_far_end_refuses_another_secret_and_goes_on(host: str) -> None:
         try:
             server = await listen(host, 0, SECRET)
         except OSError:
-            pytest.skip(f"this machine lacks the address {host}")
+            pytest.skip(f"this machine lacks the address {host}: set net.ipv6.conf.lo.disable_ipv6=0")
         with closing(server):
             port = server.sockets[0].getsockname()[1]
             with pytest.raises(ValueError, match="same secret"):
