@@ -34,7 +34,8 @@ const Message* RailRecvPort::peek() {
     if (connected() && !other_rail_ && status_.ok() && !open() && (!context_.reconnects || connection_->end()->ok())) {
       status_ = Status::remote("rank " + std::to_string(route_.peer) + " (" + route_.host +
                                ") closed its connection on rail " + std::to_string(route_.rail) +
-                               " while a message from it was awaited");
+                               " while a message from it was awaited, and no reason has arrived; see its own error: a "
+                               "rank that receives nothing gives up after THESEUS_HEARTBEAT_TIMEOUT");
     }
     return nullptr;
   }
