@@ -24,8 +24,8 @@ class Failover:
     """Follows the messages that are resent over other rails. NICs are known by their ids."""
 
     def __init__(self) -> None:
-        self._rates: dict[int, tuple[int, ...]] = {}  # of the latest reads
-        self._gains: dict[int, tuple[bool, ...]] = {}  # each judged by the speed of its time
+        self._reads: dict[int, int] = {}
+        self._gains: dict[int, tuple[bool, ...]] = {}  # of the latest reads, each judged by the speed of its time
 
     def take(self, resent: Mapping[int, int], slow: Collection[int], speeds: Mapping[int, float]) -> tuple[int, ...]:
         """Returns the slow NICs most of whose bytes keep being resent.
@@ -33,13 +33,13 @@ class Failover:
         `resent` has, for both ends of each active flow, the bytes a second resent since the last read minus those sent.
         `speeds` has the bytes a second that slow NICs can carry, where known.
         """
-        self._rates = {nic: self._rates.get(nic, (0,) * _READS_IN_A_ROW) for nic in slow}
+        self._reads = {nic: self._reads.get(nic, 0) for nic in slow}
         self._gains = {nic: self._gains.get(nic, (False,) * _KEPT_READS) for nic in slow}
         if resent:
             for nic, gains in self._gains.items():
                 self._gains[nic] = *gains[1:], resent.get(nic, 0) > _SURE_GAIN * speeds.get(nic, 0) > 0
-            self._rates = {nic: (*rates[1:], resent.get(nic, 0)) for nic, rates in self._rates.items()}
-        return tuple(nic for nic, rates in self._rates.items() if min(rates) > 0)
+            self._reads = {nic: reads + 1 for nic, reads in self._reads.items() if resent.get(nic, 0) > 0}
+        return tuple(nic for nic, reads in self._reads.items() if reads >= _READS_IN_A_ROW)
 
     @property
     def gained(self) -> tuple[int, ...]:
