@@ -13,6 +13,7 @@
 #include "malformed.h"
 #include "ranks/priority/coflow.h"
 #include "transport/tcp/traffic_class.h"
+#include "unit/bootstrap/ranks.h"
 
 namespace theseus {
 namespace {
@@ -38,10 +39,7 @@ void send_level(const Socket& socket, uint32_t level, uint32_t levels) {
 }
 
 bool await_level(int level) {
-  for (const Deadline end = Deadline::after(kWaitSeconds); !end.expired(); usleep(1000)) {
-    if (urgency_of(CoflowTag{}).job_level == level) return true;
-  }
-  return false;
+  return testing::eventually([level] { return urgency_of(CoflowTag{}).job_level == level; }, kWaitSeconds);
 }
 
 // A process reports its job and its own marks, and takes the levels that the agent sends. Without an agent it has no
@@ -69,8 +67,9 @@ TEST(JobLevel, FollowsTheAgent) {
     const uint32_t before = priority_changes.load();
     send_level(*process, 3, 6);
     EXPECT_TRUE(await_level(3));
-    EXPECT_GT(priority_changes.load(), before);
-    EXPECT_TRUE(priorities_in_use());
+    // The client's thread stores the level first, and announces it afterwards.
+    EXPECT_TRUE(testing::eventually([before] { return priority_changes.load() > before; }));
+    EXPECT_TRUE(testing::eventually(priorities_in_use));
     EXPECT_EQ(urgency_of(CoflowTag{}).job, job_number());
     send_level(*process, 1, 6);
     EXPECT_TRUE(await_level(1));
