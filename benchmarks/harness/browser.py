@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import http.client
 import json
 import os
-import re
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 from typing import Any
@@ -22,13 +23,29 @@ def has_browser() -> bool:
     return all(map(shutil.which, ("chromium", "chromedriver")))
 
 
+def _reserve_port() -> socket.socket:
+    """Returns a socket that keeps a port free for a listener, over IPv4 and IPv6.
+
+    Left to choose, chromedriver takes a free port of IPv6, and exits if IPv4 has that port in use.
+    """
+    both = socket.has_dualstack_ipv6()
+    holder = socket.socket(socket.AF_INET6 if both else socket.AF_INET)
+    if both:
+        holder.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+    holder.bind(("", 0))
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return holder
+
+
 class Browser:
     """One window, which resolves no host name. Use in a `with` block. Raises RuntimeError."""
 
     def __init__(self, width: int = 1240, height: int = 900) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="chromium-", ignore_cleanup_errors=True)
+        self._reserved = _reserve_port()
+        self._port, self._session = self._reserved.getsockname()[1], "/session"
         self._driver = subprocess.Popen(
-            ["chromedriver", "--port=0"],
+            ["chromedriver", f"--port={self._port}"],
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             text=True,
@@ -41,18 +58,20 @@ class Browser:
         options = {"binary": shutil.which("chromium"), "args": [f"--{flag}" for flag in flags]}
         wanted = {"goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"}}
         try:
-            self._port, self._session = self._read_port(), "/session"
+            self._await_driver()
             self._session += "/" + self._ask("", {"capabilities": {"alwaysMatch": wanted}})["sessionId"]
             self.resize(width, height)
         except BaseException:
             self.close()
             raise
 
-    def _read_port(self) -> int:
+    def _await_driver(self) -> None:
+        said = ""
         for line in self._driver.stdout or ():
-            if found := re.search(r"started successfully on port (\d+)", line):
-                return int(found[1])
-        raise RuntimeError("chromedriver did not start")
+            if "started successfully" in line:
+                return
+            said += line
+        raise RuntimeError(f"chromedriver did not start; it ended with status {self._driver.wait()} and said: {said}")
 
     def _ask(self, path: str, body: object) -> Any:
         connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=120)
@@ -94,8 +113,10 @@ class Browser:
 
     def close(self) -> None:
         """Ends the driver and the browser."""
-        os.killpg(self._driver.pid, signal.SIGKILL)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._driver.pid, signal.SIGKILL)
         self._driver.wait()
+        self._reserved.close()
         if self._driver.stdout is not None:
             self._driver.stdout.close()
         self._folder.cleanup()
