@@ -1,10 +1,12 @@
 """Trains under `theseus run [--hermod]`, for test_hermod_auto.py. The arguments name cases here, or the rig's."""
 
+import contextlib
 import gc
 import os
 import sys
 import weakref
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -35,6 +37,24 @@ def last_tag(run, model, call):
     return str(dict(seen)[call])
 
 
+@contextlib.contextmanager
+def expecting_bindings(bindings, *shapes):
+    """The groups that get a role, and the micro-batches, layers and stages that are configured."""
+    if not IS_ON:
+        yield
+        return
+    from hermod import _core
+    from hermod.torch.auto import roles
+
+    with (
+        patch.object(roles, "set_type", wraps=roles.set_type) as bound,
+        patch.object(_core, "configure", wraps=_core.configure) as configured,
+    ):
+        yield
+    assert [each.args for each in bound.call_args_list] == bindings
+    assert tuple(each.args[:3] for each in configured.call_args_list) == shapes
+
+
 def sharded(run):
     return layouts._sharded(layouts._blocks(run), init_device_mesh("cpu", (dist.get_world_size(),)))
 
@@ -50,8 +70,30 @@ def buckets(run):
 
 def experts(run):
     mesh = init_device_mesh("cpu", (1, dist.get_world_size()), mesh_dim_names=("dp", "ep"))
-    train(run, layouts._blocks(run))
+    with expecting_bindings([(mesh.get_group("ep"), "ep")], (4, 2, 1)):
+        train(run, layouts._blocks(run))
+
+
+def world_mesh(run):
+    mesh = init_device_mesh("cpu", (dist.get_world_size(),), mesh_dim_names=("dp",))
+    with expecting_bindings([]):
+        train(run, layouts._blocks(run))
     del mesh
+
+
+def second_optimizer(run):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))
+    model, head = layouts._sharded(layouts._blocks(run), mesh["dp"]), nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(head.parameters())
+
+    def backward(step):
+        if step > 1:
+            optimizer.step()
+        x = layouts._batch(run, step, dist.get_rank())
+        return layouts._backward(model(x), x)
+
+    with expecting_bindings([(mesh.get_group("dp"), "param")] * 2, (1, 2, 1)):
+        run.train(model, backward)
 
 
 def manual_tag(run):

@@ -66,6 +66,15 @@ def test_compiled_models():
 
 
 @pytest.mark.exhaustive
+def test_a_dimension_named_dp_gets_no_role_that_the_model_contradicts():
+    expected = {
+        "world_mesh": "name them with hermod.bind",
+        "second_optimizer": "FSDPSequential and Linear (layers 2, stages 1, micro-batches 1); groups: param [0, 2]",
+    }
+    check(4, expected)
+
+
+@pytest.mark.exhaustive
 def test_it_says_why_it_does_nothing():
     [said] = train(2, ["ddp"], "--hermod")[1]
     assert said.endswith("add --replace-gloo")

@@ -23,10 +23,16 @@ _CLASSES = 8  # as hermod.configure
 
 
 @dataclass(frozen=True)
-class _Found:
-    names: str
+class _Shape:
+    name: str
     layers: int
     stages: int
+
+
+@dataclass(frozen=True)
+class _Found:
+    names: str
+    largest: _Shape
     groups: str
     watches: list[LightWatch]
 
@@ -36,8 +42,8 @@ class Job:
 
     def __init__(self) -> None:
         self._optimizers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self._models: weakref.WeakSet[torch.nn.Module] = weakref.WeakSet()
-        self._searches = self._waited = 0
+        self._models: weakref.WeakKeyDictionary[torch.nn.Module, _Shape] = weakref.WeakKeyDictionary()
+        self._searches = self._waited = self._passes = 0
         self._found: _Found | None = None
 
     def after_step(self, optimizer: Any) -> str | None:
@@ -58,10 +64,11 @@ class Job:
         found, self._found, self._waited = self._found, None, 0
         if found is None:
             return None
-        passes = max((each.passes for each in found.watches), default=0)
-        shape = f"layers {found.layers}, stages {found.stages}, micro-batches {passes or 'not counted'}"
+        passes = self._passes = max([self._passes, *(each.passes for each in found.watches)])
+        layers, stages = found.largest.layers, found.largest.stages
+        shape = f"layers {layers}, stages {stages}, micro-batches {passes or 'not counted'}"
         if manual.order is None:
-            _core.configure(passes or 1, found.layers, found.stages, _CLASSES, False)
+            _core.configure(passes or 1, layers, stages, _CLASSES, False)
         kept = "; the program's own configure() applies" if manual.order else ""
         return f"found {found.names} ({shape}); groups: {found.groups}{kept}"
 
@@ -75,14 +82,14 @@ class Job:
         models = [each for each in find_models(objects, optimizer) if each.module not in self._models]
         if not models:
             return "found no model" + ("; gc.freeze() may have hidden it" if gc.get_freeze_count() else "")
-        modules = [each.module for each in models]
+        # A further optimizer may train only a small module beside the model.
+        modules = [*self._models, *(each.module for each in models)]
         roles = find_roles(objects, modules)
         if not roles:
             return "no group of several ranks has a known role; name them with hermod.bind"
         if not any(map(runs_on_theseus, roles)):
             return "the job's groups do not run on Theseus; for gloo, add --replace-gloo"
         bind_roles(roles, modules)
-        self._models.update(modules)
         self._watch(models, describe(roles))
         return None
 
@@ -91,6 +98,12 @@ class Job:
         free = [each for each in models if taken.isdisjoint(map(id, each.module.parameters()))]
         with torch.enable_grad():  # an optimizer may step without it, and parameters then show no autograd nodes
             watches = [LightWatch(each.module, each.layers) for each in free]
-        names = {type(each.module).__name__ + ("" if each in free else ", which is watched already") for each in models}
-        largest = max(models, key=lambda each: each.all_layers)
-        self._found = _Found(" and ".join(sorted(names)), largest.all_layers, largest.stages, groups, watches)
+        if not self._models:  # the earlier ones are gone
+            self._passes = 0
+        for each in models:
+            name = type(each.module).__name__ + ("" if each in free else ", which is watched already")
+            self._models[each.module] = _Shape(name, each.all_layers, each.stages)
+        shapes = list(self._models.values())
+        names = " and ".join(sorted({each.name for each in shapes}))
+        watches += self._found.watches if self._found else []
+        self._found = _Found(names, max(shapes, key=lambda each: each.layers), groups, watches)

@@ -12,6 +12,7 @@ from typing import Any
 
 MODULE = "torch.nn.Module"
 DDP = "torch.nn.parallel.DistributedDataParallel"
+FSDP1 = "torch.distributed.fsdp.FullyShardedDataParallel"
 COMPILED = "torch._dynamo.eval_frame.OptimizedModule"
 MESH = "torch.distributed.device_mesh.DeviceMesh"
 STAGE = "torch.distributed.pipelining.stage._PipelineStageBase"

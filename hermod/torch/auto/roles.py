@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import nn
 
 from hermod.tags import CoflowType, manual, runs_on_theseus, set_type
-from hermod.torch.auto.objects import DDP, MEGATRON_DDP, MESH, STAGE, only
+from hermod.torch.auto.objects import DDP, FSDP1, MEGATRON_DDP, MESH, STAGE, only
 from hermod.torch.data_parallel import fsdp_groups
 
 Roles = dict[Any, set[CoflowType]]
@@ -33,7 +33,8 @@ def find_roles(objects: list[Any], models: list[nn.Module]) -> Roles:
     """Returns the roles of the living groups that have several ranks."""
     pairs = [pair for model in models for pair in _of_model(model)]
     pairs += [(stage.group or dist.group.WORLD, "pp") for stage in only(objects, STAGE)]
-    used = {group for group, _ in pairs}
+    used = {dist.group.WORLD, *(group for group, _ in pairs)}
+    used |= {vars(each).get("process_group") for each in only(objects, FSDP1)}
     for mesh in only(objects, MESH):
         # Programs also call the dimension of FSDP's shards "dp".
         pairs += [(group, role) for group, role in _of_mesh(mesh) if role != "dp" or group not in used]
