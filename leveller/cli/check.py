@@ -15,12 +15,12 @@ from leveller.channel import Refused, connect, read_secret
 from leveller.check.messages import LONGEST_CHECK
 from leveller.check.verdict import Finding, overall
 from leveller.cli.console import Failure, say
-from leveller.cli.options import SecretOption, run_until_stopped
+from leveller.cli.options import SecretOption, create_missing_secret, run_until_stopped
 from leveller.core.marking import Marking
 from theseus_common.secure_channel import CONNECTION_ERRORS
 
 _ENDINGS = {
-    "yes": (0, "This path honours the levels."),
+    "yes": (0, "This path honours {levels} levels; give the controller no more."),
     "no": (1, "This path does not honour the levels."),
     "unknown": (3, "Cannot tell whether this path honours the levels."),
 }
@@ -45,6 +45,7 @@ def check(
     from leveller.check.host import marking, sysctls
 
     if listen:
+        create_missing_secret(secret)
         return run_until_stopped(_listen(host, port, read_secret(secret)))
     if not host:
         raise ValueError("no far host: run 'leveller check --listen' on one, and 'leveller check HOST' here")
@@ -58,7 +59,7 @@ def check(
             say(f"{each.verdict:8}{each.subject}: {each.evidence}")
         for remedy in dict.fromkeys(each.remedy for each in network + own if each.remedy):
             say(f"to do: {remedy}")
-        say(sentence)
+        say(sentence.format(levels=levels))
     raise typer.Exit(code)
 
 

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from leveller.cli.console import Failure, say
-from leveller.cli.options import PORT, SecretOption, address_of, run_until_stopped
+from leveller.cli.options import PORT, SecretOption, address_of, create_missing_secret, run_until_stopped
 
 POLICIES = ("lowest-rate-first", "crux", "fair")
 
@@ -35,7 +35,7 @@ def controller(
     ] = "127.0.0.1",
 ) -> None:
     """Assign every flow a priority level from its job's progress rate. A missing --secret file is created."""
-    from leveller.channel import create_secret, read_secret
+    from leveller.channel import read_secret
     from leveller.controller.server import ControllerServer
     from leveller.controller.state import ControllerState
     from leveller.core.baselines.crux import Crux
@@ -52,8 +52,7 @@ def controller(
         "crux": Crux(levels),
         "fair": FairShare(),
     }
-    if secret is not None and create_secret(secret):
-        say(f"wrote a new secret to {secret}: every agent needs this file")
+    create_missing_secret(secret)
     profiler = Profiler(profile_iterations, profile_interval, seed=None) if profile else None
     server = ControllerServer(ControllerState(Lazy(policies[policy], period), profiler), read_secret(secret), ask_every)
 

@@ -12,8 +12,8 @@ from typing import Annotated, Any
 
 import typer
 
-from leveller.channel import Refused, connect, read_secret
-from leveller.cli.console import Failure
+from leveller.channel import Refused, connect, create_secret, read_secret
+from leveller.cli.console import Failure, say
 from leveller.wire import VERSION, Answer, Hello, Query
 
 PORT = 7400
@@ -25,6 +25,12 @@ SecretOption = Annotated[
 ControllerOption = Annotated[
     str, typer.Option("--controller", "-c", help="Address of the controller.", metavar="HOST[:PORT]")
 ]
+
+
+def create_missing_secret(secret: Path | None) -> None:
+    """Writes a new secret if the option names a file that does not exist, and says so."""
+    if secret is not None and create_secret(secret):
+        say(f"wrote a new secret to {secret}: every agent needs this file")
 
 
 def address_of(text: str) -> tuple[str, int]:

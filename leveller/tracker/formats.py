@@ -122,7 +122,9 @@ def _plain_bar(line: str) -> Position | None:
     return None if position is None else replace(position, evidence=evidence)
 
 
-_EVALUATION = re.compile(r"(?:^|[\s\[])(?:eval(?:uat\w+)?|val(?:id\w*)?|test(?:ing)?)\]?:? {1,4}$", re.IGNORECASE)
+_EVALUATION = re.compile(
+    r"(?:^|[\s\[])(?:eval(?:uat\w+)?|val(?:id\w*)?|test(?:ing)?)\]?(?::| [-|])? {1,4}$", re.IGNORECASE
+)
 _N = r"\d{1,15}"
 _STEP = rf"(?P<step>{_N})"
 _IN_EPOCH = rf"(?P<epoch>{_N})"

@@ -38,6 +38,8 @@ LOGS = [
     ("timm", "Train: {e} [{i:>4}/20 ( 20%)]  Loss: 1.0", "Test: [{i:>4}/19]  Time: 0.1"),
     ("torchvision", "Epoch: [{e}]  [{i:2}/20]  eta: 0:00:04", "Test:  [{i:2}/20]  eta: 0:00:04"),
     ("torchvision", "Epoch: [{e}][{n:2}/20]\tTime 0.1", "Val Epoch: [{e}][{n:2}/20]\tTime 0.1"),
+    ("torchvision", "Epoch: [{e}][{n:2}/20]\tTime 0.1", "Validation - Epoch: [{e}][{n:2}/20]\tTime 0.1"),
+    ("torchvision", "Epoch: [{e}][{n:2}/20]\tTime 0.1", "Val | Epoch: [{e}][{n:2}/20]\tTime 0.1"),
     ("mmengine", "INFO - Epoch(train)  [{e}][{n:2}/20]  lr: 0.1", "INFO - Epoch(val)  [{e}][{n:2}/20]"),
     ("mmengine", "INFO - Iter(train) [{g:3}/999]  lr: 0.1", "INFO - Iter(val) [{n:2}/20]"),
     ("detectron2", " eta: 0:00:04  iter: {g}  total_loss: 1.0", "Inference done {n}/20."),
