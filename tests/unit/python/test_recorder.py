@@ -6,6 +6,7 @@ import asyncio
 import socket
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -47,6 +48,15 @@ def test_a_new_leader_writes_only_after_a_majority_has_said_what_it_has(recorder
     assert not recorder._leads(now)
     recorder._take("b", Pulse("b", has=START))
     assert recorder._leads(now) and recorder._leads(now + 100)
+
+
+def test_only_hosts_that_a_census_has_not_counted_leave_without_being_lost(recorder, monkeypatch):
+    released, agent = [], recorder._agent
+    monkeypatch.setattr(recorder._narrator, "release", lambda hosts, *_: released.extend(hosts))
+    recorder._follow_members()
+    agent.members, agent.left_by = replace(agent.members, census=1, counted=frozenset("ab")).without("bc"), ()
+    recorder._follow_members()
+    assert released == ["c"]
 
 
 @pytest.mark.parametrize("is_leader_first", [False, True])

@@ -204,7 +204,9 @@ class Recorder:
         if members is None or members is self._members:
             return
         if members.census:
-            self._narrator.release(self._addresses.keys() - members.hosts, time.monotonic(), self._agent.left_by)
+            # One that the census has counted was removed by a shrink, and may have died.
+            uncounted = self._addresses.keys() - members.hosts - members.counted
+            self._narrator.release(uncounted, time.monotonic(), self._agent.left_by)
         self._members, self._pulses, self._has_heard_voters = members, 0, False
         self._addresses = {host: Address.parse(address).addresses[0] for host, address in members.rows}
         self._sent.clear()
