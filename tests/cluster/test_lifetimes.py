@@ -34,9 +34,13 @@ class Jobs:
         return job
 
     def wait_for(self, text, count=1):
-        deadline = time.monotonic() + WAIT_LIMIT
-        while sum(text in line for line in self.said) < count:
-            assert time.monotonic() < deadline and any(job.running() for job in self.all), "\n".join([text, *self.said])
+        self.wait_until(text, lambda: sum(text in line for line in self.said) >= count)
+
+    def wait_until(self, what, condition):
+        deadline, was_running = time.monotonic() + WAIT_LIMIT, True
+        while not condition():
+            assert time.monotonic() < deadline and was_running, "\n".join([what, *self.said])
+            was_running = any(job.running() for job in self.all)  # its last lines are read once more
             for job in self.all:
                 job.pump(0.05)
 
@@ -88,6 +92,25 @@ def test_a_job_gets_through_a_path_that_drops_large_packets(nics, dropping):
         jobs.start("-c", SUMS, NCCL_SOCKET_IFNAME="eth0").wait(WAIT_LIMIT)
     if (nics, dropping) != (2, "eth0"):
         assert any("packets of 1280, the likely MTU" in line for line in jobs.said), jobs.said
+
+
+SMALL_THEN_LARGE = """
+import numpy as np, theseus_py
+with theseus_py.Communicator.from_env() as world:
+    for count in [8] * 200 + [1 << 18]:
+        world.all_reduce(np.ones(count))
+"""
+
+
+@needs_nft
+def test_a_connection_that_is_kept_names_the_mtu_after_many_small_messages():
+    with Bed(hosts=2, nics=1) as bed:
+        for host in range(2):
+            assert bed.start(host, ["ip", "link", "set", "eth0", "gso_max_segs", "1"]).wait(WAIT_LIMIT) == 0
+            bed.drop(host, 'iifname "eth0" meta length > 1400')
+        jobs = Jobs(bed)
+        jobs.start("-c", SMALL_THEN_LARGE, NCCL_SOCKET_IFNAME="eth0", THESEUS_FAILOVER="0")
+        jobs.wait_for("its likely MTU is below")
 
 
 WORKER = """
@@ -146,6 +169,8 @@ def test_a_job_heals_after_torchrun_has_restarted_grown_and_shrunk_it(tmp_path, 
         jobs.wait_for("training on 2", 3)
         bed.cap(1, 1, 0.1)
         jobs.wait_for("healed: ")
+        # Failover alone may heal, so plans must also have reached the ranks.
+        jobs.wait_until("a plan", lambda: '"schedule":"heal.' in "".join(map(Path.read_text, tmp_path.glob("*.jsonl"))))
 
 
 def test_the_scripts_of_the_example_have_no_word_about_us():

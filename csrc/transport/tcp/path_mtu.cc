@@ -83,7 +83,7 @@ void PathMtu::warn_of_black_hole(int own_mtu) const {
   const int failed = kMtuSteps[step_] == 0 ? own_mtu : kMtuSteps[step_];
   static std::once_flag warned;
   std::call_once(warned, warn_user,
-                 black_hole_text(path_, own_mtu) + "; its likely MTU is " +
+                 black_hole_text(path_, own_mtu) + "; unless it has just gone down, its likely MTU is " +
                      (failed > 1500 ? "1500" : "below " + std::to_string(failed)) +
                      ". Give the hosts and switches the same one");
 }

@@ -24,7 +24,10 @@ constexpr int kTcpRtoMaxOption = 44;  // TCP_RTO_MAX_MS
 constexpr int kShortRtoMaxMs = 1000;  // as set_data_options() leaves it
 constexpr int kUsualRtoMaxMs = 120'000;
 constexpr uint32_t kPromptAnswerUs = 200'000;  // behind a longer queue, large packets may only be slow
-constexpr int kRetriesOfKeptConnection = 7;    // more than one that is replaced lives to see
+// Both take about 6 s, which is longer than a connection that is replaced lives.
+constexpr int kRetriesOfKeptConnection = 7;
+constexpr int kRetriesWithBackoff = 5;
+constexpr size_t kEthernetSegmentBytes = 1460;
 
 // False if the kernel is too old to fill in the first `needed` bytes.
 bool read_tcp_info(int fd, tcp_info* info, size_t needed) {
@@ -41,11 +44,11 @@ bool is_window_open(int fd, const tcp_info& info) {
   return words.back() >= std::min(info.tcpi_notsent_bytes, info.tcpi_snd_mss);
 }
 
-// Whether the peer has answered the hello at once, but no full segment in so many retransmissions.
-bool drops_large_packets(int fd, const tcp_info& info, int retransmissions) {
+// Whether the peer has answered the hello and `small_bytes` at once, but no full segment in so many retransmissions.
+bool drops_large_packets(int fd, const tcp_info& info, int retransmissions, uint64_t small_bytes = 0) {
   int undelivered = 0;
   return info.tcpi_retransmits >= retransmissions && info.tcpi_bytes_acked > sizeof(Hello) &&
-         info.tcpi_bytes_acked < info.tcpi_snd_mss && info.tcpi_rtt < kPromptAnswerUs &&
+         info.tcpi_bytes_acked < small_bytes + info.tcpi_snd_mss && info.tcpi_rtt < kPromptAnswerUs &&
          ioctl(fd, SIOCOUTQ, &undelivered) == 0 && undelivered > kSafeSegmentBytes;
 }
 
@@ -104,6 +107,10 @@ Result<Moved> TcpSendConnection::send(std::span<const OutgoingMessage> messages,
     list.add(message.payload.data, message.header->bytes);
   }
   const ssize_t sent = list.send_to(socket_.fd());
+  if (!has_sent_large_ && sent > 0) {
+    has_sent_large_ = static_cast<size_t>(sent) > kEthernetSegmentBytes;
+    if (!has_sent_large_) small_bytes_ += static_cast<uint64_t>(sent);
+  }
   if (sent >= 0) return Moved{static_cast<size_t>(sent), static_cast<size_t>(sent) == list.bytes()};
   if (errno == EINTR || errno == EAGAIN) return Moved{0, errno == EINTR};
   return failure(errno);
@@ -198,7 +205,8 @@ Status TcpSendConnection::status() {
 double TcpSendConnection::silent_seconds() {
   tcp_info info{};
   if (!read_tcp_info(socket_.fd(), &info, offsetof(tcp_info, tcpi_pmtu))) return 0;
-  if (drops_large_packets(socket_.fd(), info, kRetriesOfKeptConnection))
+  const int retries = info.tcpi_rto > 2'000U * kShortRtoMaxMs ? kRetriesWithBackoff : kRetriesOfKeptConnection;
+  if (drops_large_packets(socket_.fd(), info, retries, has_sent_large_ ? small_bytes_ : 0))
     mtu_.warn_of_black_hole(static_cast<int>(info.tcpi_pmtu));
   // Probes take the place of retransmissions while the receiver has no room, or the own link is down.
   const bool unanswered = (info.tcpi_unacked > 0 && info.tcpi_retransmits > 0) || info.tcpi_probes > 1;

@@ -49,6 +49,8 @@ class TcpSendConnection final : public SendConnection {
   TrafficClass traffic_class_;
   Receipt receipt_;
   size_t receipt_bytes_ = 0;  // of receipt_ that have arrived
+  uint64_t small_bytes_ = 0;  // sent before the first large write
+  bool has_sent_large_ = false;
   bool is_shut_down_ = false;
   bool backs_off_ = false;  // as far as TCP does by default
 };
