@@ -15,6 +15,7 @@ import errno
 import hashlib
 import hmac
 import ipaddress
+import math
 import os
 import selectors
 import socket
@@ -99,6 +100,10 @@ def _endpoints(exchange: Exchange) -> list[list[_Endpoint]]:
     return [[(family, (where[0], port, *where[2:])) for family, _, _, _, where in found] for port in ports]
 
 
+def _restart_seconds() -> float:
+    return settings.seconds("THESEUS_HEARTBEAT_TIMEOUT")
+
+
 def _is_foreign_user(connection: socket.socket) -> bool:
     """Checks the peer's user, because abstract sockets have no permissions and every user can list them."""
     if connection.family != socket.AF_UNIX:
@@ -111,8 +116,9 @@ def _is_foreign_user(connection: socket.socket) -> bool:
 
 
 def ask(exchange: Exchange) -> bytes:
-    """Return the id of rank 0, once all ranks have asked for it."""
+    """Return the id of rank 0, once all ranks have asked for it. Rank 0 may end meanwhile, and start again."""
     pause, note = 0.005, ""
+    ended_at = math.inf
     while True:
         for endpoints in _endpoints(exchange):
             for family, address in endpoints:
@@ -126,7 +132,11 @@ def ask(exchange: Exchange) -> bytes:
                         first = _read_answer(exchange, connection)
                     except OSError:  # no rank 0 yet, or it dropped the connection under load
                         continue
-                    return _await_id(exchange, connection, transcript, first)
+                    if (unique_id := _await_id(exchange, connection, transcript, first)) is not None:
+                        return unique_id
+                    ended_at = time.monotonic()
+        if ended_at < math.inf and time.monotonic() >= min(exchange.deadline, ended_at + _restart_seconds()):
+            raise RemoteError("rank 0 ended while it waited for the other ranks, and has not come back")
         if time.monotonic() >= exchange.deadline:
             where = f"at {exchange.address}, ports after {exchange.port}" if exchange.address else "on this machine"
             raise Timeout(f"rank 0 did not answer {where} (THESEUS_INIT_TIMEOUT){note or '; is it running?'}")
@@ -155,13 +165,14 @@ def _read_answer(exchange: Exchange, connection: socket.socket) -> tuple[int, by
 
 def _await_id(
     exchange: Exchange, connection: socket.socket, transcript: bytes, first: tuple[int, bytes, bytes]
-) -> bytes:
+) -> bytes | None:
+    """Returns None if rank 0 has ended."""
     try:
         code, tag, payload = _read_answer(exchange, connection) if first[0] == _ADMITTED else first
     except TimeoutError:
         raise Timeout("rank 0 stopped answering while it waited for the other ranks (THESEUS_INIT_TIMEOUT)") from None
-    except OSError as error:
-        raise RemoteError(f"rank 0 ended while it waited for the other ranks: {error}") from None
+    except OSError:
+        return None
     if code != 0:
         raise from_code(code, payload.decode(errors="replace"))
     if not hmac.compare_digest(tag, exchange.tag(b"answer", transcript + payload)):
@@ -265,7 +276,7 @@ class _Server:
         while len(self._ranks) + 1 < self._exchange.ranks:
             left = self._deadline - time.monotonic()
             if have_all_come := len(self._ranks) + len(self._vacated) + 1 == self._exchange.ranks:
-                left = min(left, self._changed_at + settings.seconds("THESEUS_HEARTBEAT_TIMEOUT") - time.monotonic())
+                left = min(left, self._changed_at + _restart_seconds() - time.monotonic())
             if left <= 0 and have_all_come:
                 raise RemoteError(
                     f"rank {min(self._vacated)} ended, or gave up, while it waited for the other ranks, "

@@ -180,6 +180,13 @@ void bind_communicator(py::module_& module) {
         return py::bytes(id.bytes, sizeof(id.bytes));
       },
       py::arg("gloo_names") = "");
+  // For rank 0, from any thread. It fails the join of this id, unless all ranks have met.
+  module.def("withdraw_unique_id", [](const py::bytes& unique_id, int ranks, const std::string& reason) {
+    const UniqueId id = unique_id_of(unique_id);
+    const CommSettings own = CommSettings::take();
+    const py::gil_scoped_release release;
+    report_failed_start(id, 0, ranks, Status::usage(reason), Deadline::after(own.init_timeout()), own.join_secret());
+  });
   py::class_<Handle> communicator(module, "Communicator");
   communicator.def_static("init", &init, py::arg("unique_id"), py::arg("ranks"), py::arg("rank"), py::arg("blocking"),
                           py::arg("name"), py::arg("device") = -1, py::arg("host_memory") = false);

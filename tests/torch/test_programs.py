@@ -185,6 +185,40 @@ for attempt in range(3):
     assert [out for _, out, _ in run_ranks(program, 2)] == ["2.0 2.0 2.0"] * 2
 
 
+def test_a_new_rank_0_takes_the_waiting_ranks_from_the_old_one(run_ranks):
+    """The fourth process is the old rank 0, and has answered rank 1."""
+    program = """
+def await_count(name, count):
+    while not any(key.endswith(name) and int(store.get(key)) >= count for key in store.list_keys()):
+        time.sleep(0.01)
+is_old, rank, size = rank == 3, rank % 3, 3
+if is_old:
+    print(failure_of(join))
+    sys.exit()
+if rank != 1:
+    await_count("theseus/answered", 1)
+if rank == 2:
+    await_count("theseus/seat/0", 2)
+join()
+tensor = torch.ones(1)
+dist.all_reduce(tensor)
+print(tensor.item())
+"""
+    *members, old = (out + errors for _, out, errors in run_ranks(program, 4, NCCL_DEBUG=""))
+    assert members == ["3.0"] * 3 and "its newer process has taken this one's place" in old
+
+
+def test_an_interface_that_only_nccl_is_to_use_does_not_fail_a_replaced_group(run_ranks):
+    program = """
+del os.environ["GLOO_SOCKET_IFNAME"]
+join("gloo")
+dist.barrier()
+print("theseus_py._core" in sys.modules)
+"""
+    ranks = run_ranks(program, 2, THESEUS_REPLACE_GLOO="1", NCCL_SOCKET_IFNAME="=missing0")
+    assert [out for _, out, _ in ranks] == ["True"] * 2, ranks
+
+
 def test_the_last_calls_of_a_program_arrive_and_its_exit_handlers_work(run_ranks):
     program = """
 import atexit

@@ -55,9 +55,10 @@ def test_only_the_newer_of_two_waiting_processes_gets_the_answer():
 
 def test_rank_0_writes_nothing_to_a_file_store_while_it_waits(tmp_path):
     store = dist.PrefixStore("group", dist.FileStore(str(tmp_path / "store"), -1))
-    before = (tmp_path / "store").read_bytes()
     with answering(store, 2, b"first"):
-        pass
+        store.wait(["theseus/seat/0"])
+        before = (tmp_path / "store").read_bytes()
+        time.sleep(0.05)  # for some of its polls
     assert (tmp_path / "store").read_bytes() == before
     with answering(store, 2, b"second"):
         assert ask(store, 1, arrive(store, 1), 60) == b"second"

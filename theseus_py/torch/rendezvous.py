@@ -29,7 +29,9 @@ from theseus_py.torch.tickets import JoinTimeout
 ALL_MUST_REPLACE = "all ranks need THESEUS_REPLACE_GLOO=1"
 _ID, _ERROR, _DECLINED = b"id", b"error", b"declined"
 _GLOO_PREFIXES = ("GLOO_", "TORCH_GLOO_")
-_RANK_0_HAS_ENDED = re.compile("which serves this communicator's start, ended|does not answer at .*refused")
+_RANK_0_HAS_ENDED = re.compile(
+    f"which serves this communicator's start, ended|does not answer at .*refused|{tickets.replaced_text(0)}"
+)
 _FOREVER = 1e9  # seconds
 _REPORT_SECONDS = 2.0
 
@@ -79,7 +81,8 @@ def _join(
             with tickets.answering(store, size, _answer(choice, _ERROR, str(error).encode())):
                 threading.Event().wait(min(limit, _REPORT_SECONDS) if size > 1 else 0)
             raise
-        with tickets.answering(store, size, _answer(choice, _ID, unique_id)):
+        withdraw = functools.partial(_withdraw, unique_id, size, _core.setting_options())
+        with tickets.answering(store, size, _answer(choice, _ID, unique_id), withdraw):
             return _core.ProcessGroup(unique_id, size, 0, *options)
     except Timeout as error:
         hint = f"; {ALL_MUST_REPLACE}" if label == "gloo" else ""
@@ -87,6 +90,12 @@ def _join(
         raise JoinTimeout(f"cannot join the process group: {error}{hint} (in gloo's words: {phrase})") from error
     except TheseusError as error:
         raise dist.DistBackendError(f"cannot join the process group: {error}") from error
+
+
+def _withdraw(unique_id: bytes, size: int, options: dict[str, str]) -> None:
+    """Fail this process's join, which sends the ranks that wait in it to the newer rank 0."""
+    with settings.options(**options):
+        _core.withdraw_unique_id(unique_id, size, tickets.replaced_text(0))
 
 
 def _follow_rank_0(
@@ -117,8 +126,11 @@ def decline(store: Any, rank: int, size: int, timeout: float, choice: str) -> No
         _read(store, tickets.ask(store, rank, tickets.arrive(store, rank), limit, ALL_MUST_REPLACE), rank, choice)
         return
     counter, deadline = f"theseus/declined/{os.urandom(8).hex()}", time.monotonic() + limit
-    with tickets.answering(store, size, _answer(choice, _DECLINED, counter.encode())):
+    replaced = threading.Event()
+    with tickets.answering(store, size, _answer(choice, _DECLINED, counter.encode()), replaced.set):
         while tickets.read_counter(store, counter) < size - 1:
+            if replaced.is_set():
+                raise dist.DistBackendError(tickets.replaced_text(0))
             if time.monotonic() > deadline:
                 raise JoinTimeout(
                     f"cannot join the process group: a rank did not come within {limit:g} s ({ALL_MUST_REPLACE})"

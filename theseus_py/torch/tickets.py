@@ -12,7 +12,7 @@ import re
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any
 
@@ -79,6 +79,11 @@ def arrive(store: Any, rank: int) -> int:
     return int(store.add(_seat_key(rank), 1))
 
 
+def replaced_text(rank: int) -> str:
+    """Return what the older of a rank's two processes is told."""
+    return f"rank {rank} joined twice, and its newer process has taken this one's place"
+
+
 def ask(store: Any, rank: int, arrival: int, limit: float, hint: str = "") -> bytes:
     """Return an answer of rank 0 that this rank has not had before."""
     deadline = time.monotonic() + limit
@@ -86,7 +91,7 @@ def ask(store: Any, rank: int, arrival: int, limit: float, hint: str = "") -> by
         # An id grants access to the group, so it must not stay in the store.
         answer = take_from_rank_0(store, _answer_key(store.add(_TICKETS, 1)), limit, hint)
         if read_counter(store, _seat_key(rank)) > arrival:
-            raise dist.DistBackendError(f"rank {rank} joined twice, and its newer process has taken this one's place")
+            raise dist.DistBackendError(replaced_text(rank))
         if (answer, rank) not in _used:
             _used.append((answer, rank))
             return answer
@@ -101,8 +106,8 @@ def forget(answer: bytes, rank: int) -> None:
 
 
 @contextlib.contextmanager
-def answering(store: Any, size: int, answer: bytes) -> Iterator[None]:
-    """Answer every ticket, on a thread, while the block runs."""
+def answering(store: Any, size: int, answer: bytes, on_replaced: Callable[[], object] = lambda: None) -> Iterator[None]:
+    """Answer every ticket, on a thread, while the block runs and no newer process is rank 0."""
     if size == 1:
         yield
         return
@@ -111,9 +116,12 @@ def answering(store: Any, size: int, answer: bytes) -> Iterator[None]:
 
     def serve() -> None:
         try:
-            answered, pause = read_counter(store, _ANSWERED), 0.0005
+            arrival, answered, pause = arrive(store, 0), read_counter(store, _ANSWERED), 0.0005
             while True:
                 drawn = read_counter(store, _TICKETS)
+                if read_counter(store, _seat_key(0)) > arrival:
+                    on_replaced()
+                    return
                 for ticket in range(answered + 1, drawn + 1):
                     store.set(_answer_key(ticket), answer)
                 if drawn != answered:

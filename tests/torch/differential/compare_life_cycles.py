@@ -10,6 +10,7 @@ the hosts have virtual NICs. One of them slows down at the end, and the first jo
 import argparse
 import collections
 import contextlib
+import fcntl
 import gc
 import hashlib
 import multiprocessing
@@ -40,15 +41,14 @@ class Rank:
     """What a process does at the events."""
 
     def __init__(self, folder):
-        self.folder, self.groups, self.joins = folder, {}, collections.Counter()
+        self.folder, self.groups, self.joins, self.stores = folder, {}, collections.Counter(), []
 
     def join(self, name, rank, size):
         # Theseus gets the store of the job's last world again. gloo would read old addresses there.
         self.joins[name] += "THESEUS_REPLACE_GLOO" not in os.environ
-        store, limit = (
-            dist.FileStore(str(self.folder / f"{name}-{self.joins[name]}"), -1),
-            timedelta(seconds=WAIT_LIMIT / 2),
-        )
+        store = dist.FileStore(str(self.folder / f"{name}-{self.joins[name]}"), -1)
+        self.stores.append(store)  # the last one to end removes the file
+        limit = timedelta(seconds=WAIT_LIMIT / 2)
         if name.startswith("world"):
             dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=limit)
             self.groups[name] = dist.group.WORLD._get_backend(torch.device("cpu"))
@@ -169,7 +169,10 @@ class Run(contextlib.ExitStack):
         for rank in arrivals:
             process = self.processes[event.processes[rank]]
             if rank in doomed:
-                doomed[rank].close()
+                # A process that is killed while it writes to torch's file store hangs all readers, on gloo too.
+                with open(self.folder / f"{event.arguments[0]}-0", "ab") as store:
+                    fcntl.flock(store, fcntl.LOCK_EX)
+                    doomed[rank].close()
             elif arrivals.count(rank) > 1:
                 process = doomed[rank] = self.start(event.processes[rank])
             process.begin("join", *event.arguments, rank, size)

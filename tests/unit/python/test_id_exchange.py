@@ -85,7 +85,7 @@ def test_neither_secret_nor_id_is_sent_and_no_damaged_answer_is_taken(
             with theirs:
                 theirs.sendall(data)
             taken.append(id_exchange._await_id(second, ours, transcript, id_exchange._read_answer(second, ours)))
-    assert set(taken) == {ID}
+    assert set(taken) - {None} == {ID}
 
 
 def test_an_address_that_resolves_late_is_waited_for(
@@ -113,6 +113,19 @@ def test_a_rank_may_end_and_come_back(pool, first):
         id_exchange._request(replace(three, rank=1), ended, probe.getpeername())
         id_exchange._read_answer(three, ended)
     assert [*pool.map(ask, (replace(three, rank=rank) for rank in (1, 2))), served.result()] == [ID] * 3
+
+
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_rank_0_may_end_and_come_back(pool, first, monkeypatch, comes_back):
+    monkeypatch.setattr(id_exchange, "_restart_seconds", lambda: WAIT_LIMIT * comes_back)
+    with contextlib.closing(id_exchange._Server(first)) as ending:
+        ending.listen()
+        asked = pool.submit(ask, replace(first, rank=1))
+        ending.gather(first.deadline)
+    if comes_back:
+        assert serve(first, lambda: ID) == asked.result() == ID
+    else:
+        assert "rank 0 ended while it waited for the other ranks, and has not come back" in str(asked.exception())
 
 
 def test_a_second_rank_0_fails_both(pool: ThreadPoolExecutor, first: Exchange) -> None:
