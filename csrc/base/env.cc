@@ -21,10 +21,13 @@ std::atomic<bool> has_made_communicator{false};
 // Null while there are none. A plain pointer, because exit handlers run after the destructors of a thread's objects.
 thread_local SettingOptions* thread_options = nullptr;
 
-// Under table_mutex().
-const SettingsTable* read_table() {
+// Under table_mutex(). The secret of `earlier` stays if the program has removed it, to hide it from its children.
+const SettingsTable* read_table(const SettingsTable* earlier = nullptr) {
   static auto* tables = new std::vector<const SettingsTable*>;  // keeps old tables reachable
-  const SettingsTable* table = tables->emplace_back(new SettingsTable(SettingsTable::read()));
+  auto* const table = new SettingsTable(SettingsTable::read());
+  tables->push_back(table);
+  SettingsTable::Value& secret = table->values[SettingsTable::k_join_secret];
+  if (earlier != nullptr && secret.given_as.empty()) secret = earlier->values[SettingsTable::k_join_secret];
   current.store(table, std::memory_order_release);
   reload_log();
   for (const std::string& warning : table->warnings) warn_of_setting_once(warning);
@@ -60,7 +63,7 @@ const SettingsTable& table() {
 CommSettings CommSettings::take(const CommSettings* parent) {
   if (!has_made_communicator) {
     const std::lock_guard lock(table_mutex());
-    if (!has_made_communicator) read_table();
+    if (!has_made_communicator) read_table(current.load(std::memory_order_acquire));
     has_made_communicator = true;
   }
   SettingsTable renewed = table().renewed(setting_options(), parent == nullptr ? nullptr : &parent->values());

@@ -99,7 +99,9 @@ py::dict choose_algorithm(int collective, uint64_t bytes, int ranks, int hosts, 
   request.topology = {ranks, hosts, ranks % hosts == 0 ? ranks / hosts : 0, rails};
   request.topology.gpu = gpu_profile_of(gpus);
   Forced forced = take(parse_algo(algo));
-  forced.fixed_order = fixed_order_of(settings::deterministic());
+  for (const SettingDescription& setting : describe_settings()) {
+    if (setting.name == "THESEUS_DETERMINISTIC") forced.fixed_order = fixed_order_of(setting.value);
+  }
   if (forced.fixed_order == FixedOrder::Tree) {
     std::vector<int> host_of_rank(static_cast<size_t>(ranks));
     for (int rank = 0; rank < ranks; ++rank) host_of_rank[rank] = static_cast<int>(int64_t{rank} * hosts / ranks);
@@ -130,7 +132,11 @@ void bind_inspect(py::module_& module) {
   module.def("describe_settings", &settings_list);
   module.def("join_secret", [] { return py::bytes(CommSettings::take().join_secret()); });
   module.def("setting_options", &setting_options);
-  module.def("set_setting_options", [](SettingOptions options) { check(set_setting_options(std::move(options))); });
+  module.def("set_setting_options", [](SettingOptions options) {
+    // The table of settings is below the algorithms, and cannot check their names.
+    if (const auto algo = options.find("THESEUS_ALGO"); algo != options.end()) check(parse_algo(algo->second).status());
+    check(set_setting_options(std::move(options)));
+  });
   module.def("counters", &counters);
   module.def("settings_warnings", &settings_warnings);
   module.def("reload_settings", &reload_settings);

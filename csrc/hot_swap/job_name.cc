@@ -80,4 +80,9 @@ JobName merge_job_name(const JobName& name) {
   return own;
 }
 
+bool is_first_of_its_job(std::span<const Peer> peers, int rank) {
+  return rank == 0 ||
+         std::ranges::find(peers, peers[static_cast<size_t>(rank)].job, &Peer::job) - peers.begin() == rank;
+}
+
 }  // namespace theseus

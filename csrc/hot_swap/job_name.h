@@ -37,4 +37,7 @@ void assume_job_name(const JobName& name);
 // Takes the name if it precedes that of the process. Returns the process's name.
 JobName merge_job_name(const JobName& name);
 
+// Whether `rank` prints what concerns a whole communicator, so that it appears once in the output of each job.
+bool is_first_of_its_job(std::span<const Peer> peers, int rank);
+
 }  // namespace theseus

@@ -128,7 +128,8 @@ class Bootstrap {
     for (const Peer& peer : team_.peers) wanted.push_back(peer.wanted);
     if (wanted.empty()) wanted.push_back(wanted_settings(impl_.config));
     team_.agreed = AgreedSettings::of(wanted, impl_.config.is_torch_group);
-    if (team_.rank == 0) std::ranges::for_each(team_.agreed.warnings, warn_of_setting_once);
+    if (is_first_of_its_job(team_.peers, team_.rank))
+      std::ranges::for_each(team_.agreed.warnings, warn_of_setting_once);
   }
 
   // A rank that cannot describe itself tells the others why.

@@ -1,6 +1,9 @@
 """Settings belong to a communicator, and its ranks fail only the calls on which they disagree."""
 
 import contextlib
+import os
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -88,6 +91,32 @@ def test_a_difference_in_speed_is_only_a_warning(name, values, capfd):
     assert f"THESEUS_{name}" in capfd.readouterr().err
 
 
+def output_of(program, **settings):
+    command = [sys.executable, "-c", "import os, theseus_py\nfrom theseus_py import _core\n" + program]
+    done = subprocess.run(command, env=os.environ | settings, capture_output=True, text=True, timeout=120, check=True)
+    return done.stdout + done.stderr
+
+
+def test_a_secret_holds_although_the_program_removes_it_before_its_first_communicator():
+    program = "_core.describe_settings()\ndel os.environ['THESEUS_JOIN_SECRET']\nprint(_core.join_secret())"
+    assert "b'kept'" in output_of(program, THESEUS_JOIN_SECRET="kept")
+
+
+def test_unsetting_a_setting_of_the_process_is_a_warning():
+    make = "theseus_py.init_all(1)[0].destroy()\n"
+    assert "THESEUS_NET has changed" in output_of(f"{make}del os.environ['THESEUS_NET']\n{make}", THESEUS_NET="tcp")
+
+
+def test_each_job_hears_of_settings_that_their_communicator_sets_aside():
+    program = "theseus_py.Communicator.init(bytes.fromhex('{}'), 2, {}).destroy()"
+    unique_id = theseus_py.create_unique_id().hex()
+
+    def job(rank):
+        return output_of(program.format(unique_id, rank), THESEUS_JOB_ID=f"job{rank}", THESEUS_TUNE=str(rank))
+
+    assert all("only some of its ranks have THESEUS_TUNE" in said for said in on_all(job, range(2)))
+
+
 def test_a_timeout_is_an_option():
     with ranks_with({"timeout": timedelta(milliseconds=50)}, {}) as ranks, pytest.raises(Timeout):
         ranks[0].barrier()
@@ -104,7 +133,12 @@ def test_the_other_ranks_hear_of_a_mistyped_order(monkeypatch):
 
 @pytest.mark.parametrize(
     ("options", "text"),
-    [({"nics": "eth0"}, "these are THESEUS_ALGO"), ({"timeout": "soon"}, "not a duration"), ({"algo": None}, "None")],
+    [
+        ({"nics": "eth0"}, "these are THESEUS_ALGO"),
+        ({"timeout": "soon"}, "not a duration"),
+        ({"algo": None}, "None"),
+        ({"algo": "rnig"}, "no algorithm 'rnig'"),
+    ],
 )
 def test_bad_options_are_refused_at_once(options, text):
     with pytest.raises(InvalidArgument, match=text), theseus_py.options(**options):

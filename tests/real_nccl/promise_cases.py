@@ -50,6 +50,19 @@ def with_a_late_rank(rank, seconds):
     return data.tolist()
 
 
+def with_settings_of_its_own(rank, by_rank):
+    """Returns a sum, and what the rank prints when it makes its second communicator."""
+    rank.join()
+    os.environ.update(by_rank[rank.number])
+    with open(rank.folder / f"errors{rank.number}", "w+") as errors:
+        os.dup2(errors.fileno(), 2)
+        comm, data = rank.join(), rank.on_gpu(np.ones(1, np.float32))
+        rank.check(all_reduce(rank, comm, data))
+        rank.synchronize()
+        errors.seek(0)
+        return data.item(), errors.read()
+
+
 def on_the_per_thread_stream(rank):
     comm, data = rank.join(blocking=0), rank.on_gpu(np.ones(1, np.float32))
     rank.stream = ctypes.c_void_p(2)  # cudaStreamPerThread

@@ -78,3 +78,17 @@ def test_a_non_blocking_communicator_takes_the_per_thread_stream(cluster):
     assert warnings_of(cluster, "on_the_per_thread_stream", STOCK) == []
     warnings = warnings_of(cluster, "on_the_per_thread_stream", THESEUS_RUN)
     assert sum("per-thread default stream" in line for line in warnings) == 2
+
+
+@pytest.mark.parametrize(
+    ("by_rank", "warnings"),
+    [
+        ([{}, {"NCCL_ALGO": "^NVLS"}], ["rank 1 has '^nvls'", None]),
+        ([{"NCCL_MAX_NCHANNELS": "1"}] * 2, ["may hold only for Theseus's kernels"] * 2),
+        ([{}, {"THESEUS_DETERMINISTIC": "tree"}], [None, None]),
+    ],
+)
+def test_a_later_communicator_works_with_settings_of_its_own(newest, by_rank, warnings):
+    results = run(newest, "nccl", "promise_cases.with_settings_of_its_own", by_rank=by_rank)
+    for (total, said), warning in zip(results, warnings, strict=True):
+        assert total == 2 and (warning in said if warning else "theseus: warning" not in said)

@@ -285,11 +285,12 @@ SettingsTable SettingsTable::renewed(const SettingOptions& options, const Settin
     const Value now = read_setting(i, options, table);
     // A program may remove the secret from its environment, to hide it from its children.
     if (i == k_join_secret && now.given_as.empty() && parent == nullptr) continue;
+    const std::string& name = now.given_as.empty() ? values[i].given_as : now.given_as;
     if (std::ranges::count(kPerCommunicator, i) > 0) {
       table.values[i] = parent != nullptr && is_inherited(i, parent->values[i], now) ? parent->values[i] : now;
-    } else if (now.text != values[i].text && now.given_as.starts_with("THESEUS_") && i != k_default_agent) {
+    } else if (now.text != values[i].text && name.starts_with("THESEUS_") && i != k_default_agent) {
       // NCCL's variables may be meant for the real NCCL.
-      table.warnings.push_back(now.given_as +
+      table.warnings.push_back(name +
                                " has changed, but this process keeps the value that it had at its first communicator");
     }
   }

@@ -12,6 +12,7 @@
 #include "engines/set/describe_self.h"
 #include "engines/set/engine_set.h"
 #include "engines/set/path_setup.h"
+#include "hot_swap/job_name.h"
 #include "ranks/joins.h"
 
 namespace theseus {
@@ -39,6 +40,16 @@ void warn_of_unequal_nccl_algo(const std::vector<Peer>& peers) {
   warn_of_setting_once("rank 0 has NCCL_ALGO='" + algo_of(peers[0]) + "' and rank " +
                        std::to_string(other - peers.begin()) + " has '" + algo_of(*other) +
                        "'; the real NCCL may hang in the calls for which they differ");
+}
+
+void warn_of_own_block_limits(const CommSettings& own) {
+  if (own.max_ctas() == settings::max_ctas() && own.min_ctas() == settings::min_ctas() &&
+      own.max_nchannels() == settings::max_nchannels() && own.min_nchannels() == settings::min_nchannels()) {
+    return;
+  }
+  warn_of_setting_once(
+      "a communicator's own NCCL_MAX_CTAS, NCCL_MIN_CTAS, NCCL_MAX_NCHANNELS or NCCL_MIN_NCHANNELS may hold only for "
+      "Theseus's kernels; for the real NCCL, set it before the first communicator, or use ncclConfig_t");
 }
 
 // Collective. A rank that has not asked for kernels itself has not read the verdict of its GPU's check.
@@ -230,8 +241,11 @@ void EngineSet::add_nccl(std::unique_ptr<RealComm> comm) {
 
 // The last step of a start, once the team's data path is there.
 Status EngineSet::adopt_library(const Team& team, std::unique_ptr<RealComm> comm) {
-  if (comm != nullptr && team.rank == 0) warn_of_unequal_nccl_algo(team.peers);
-  if (comm != nullptr) add_nccl(std::move(comm));
+  if (comm != nullptr) {
+    if (is_first_of_its_job(team.peers, team.rank)) warn_of_unequal_nccl_algo(team.peers);
+    warn_of_own_block_limits(team.settings);
+    add_nccl(std::move(comm));
+  }
   DataPath& path = *path_for(/*on_gpu=*/true);
   nccl_adapts_ = has_nccl(team.library) && path.adaptation() != nullptr;
   if (nccl_adapts_) path.use_nccl();
