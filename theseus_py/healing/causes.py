@@ -365,7 +365,8 @@ class Causes:
         """Counts the paths on which an end was the bottleneck. It has the same speed on all of those."""
         measured = [each.speeds[way] for each in readings if each.crowded or each.measured_at > -math.inf]
         least = _SAME * max(measured, default=0.0) - _NOISE
-        return sum((each.is_firm or self._is_below_its_share(each)) and each.speeds[way] >= least for each in readings)
+        slow = (each for each in readings if (each.is_firm and not each.is_doubtful) or self._is_below_its_share(each))
+        return sum(each.speeds[way] >= least for each in slow)
 
     def _is_below_its_share(self, reading: Reading) -> bool:
         """Whether a path's probes have all got less than a busy NIC would leave them."""

@@ -95,6 +95,11 @@ class Reading:
         return self.used_at > -math.inf
 
     @property
+    def is_doubtful(self) -> bool:
+        """Whether it rests on a single probe, which a starved agent may have slowed, since another was much faster."""
+        return self.probes == 1 and not self.is_used and self.best > self.rate + MARGIN
+
+    @property
     def is_lasting(self) -> bool:
         """Whether the ranks have found it slow for a while."""
         return self.used_at - self.since >= _LASTING_SECONDS
