@@ -340,9 +340,8 @@ class Causes:
         witnessed = sum(each.witnessed[far] for each in firm)
         if not witnessed or self._count_witnesses(end[1], excused.values()) < _WITNESSES:
             return False
-        # What led to the mark may be out of date. A probe without an answer tells of the time at which it began.
-        since = self._cases[nic].since
-        if all(each.at < since or (each.is_dead and each.at == each.probed_at == since) for each in slow.values()):
+        # What led to the mark may be out of date.
+        if all(each.is_older_than(self._cases[nic].since) for each in slow.values()):
             return False
         if not {host for host, _ in panel} <= {host for host, _ in excused} or self._is_shared_by_siblings(
             end, excused

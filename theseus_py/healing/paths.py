@@ -104,6 +104,10 @@ class Reading:
         """Whether the ranks have found it slow for a while."""
         return self.used_at - self.since >= _LASTING_SECONDS
 
+    def is_older_than(self, at: float) -> bool:
+        """A probe without an answer tells of the time at which it began, not of that at which it was given up."""
+        return self.at < at or (self.is_dead and self.at == self.probed_at == at)
+
 
 def path_of(end: End, partner: Nic) -> Path:
     """Returns the path between a partner and one direction of a NIC."""
