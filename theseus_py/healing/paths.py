@@ -126,6 +126,7 @@ class Paths:
         self.recovered: dict[Path, float] = {}  # when a probe last found a slow path much faster
         # When the ranks last found a path slow between two fast probes, and how often that has happened.
         self.hindered: dict[Path, tuple[float, int]] = {}
+        self.last_probes: dict[Path, tuple[float, float]] = {}  # when it ended, and its rate
         self._shown: dict[End, list[tuple[float, float]]] = {}  # when it carried how much; the newer, the less
         self._tried: dict[Path, float] = {}  # when the last probe ended, or was given up
         self._useless: dict[Path, float] = {}  # the same, if it did not get through and perhaps never could
@@ -201,6 +202,7 @@ class Paths:
             self._useless[path] = now
             return False
         self._join(*path)
+        self.last_probes[path] = now, probe.rate
         if probe.rate > 0:
             self._hubs.update(nic for nic, other in (path, path[::-1]) if self._peers.get(nic, other) != other)
         self._useless.pop(path, None)
@@ -313,6 +315,7 @@ class Paths:
             for path in [path for path, at in by_path.items() if at < oldest]:
                 del by_path[path]
         self.hindered = {path: each for path, each in self.hindered.items() if each[0] >= now - _EXCUSED_SECONDS}
+        self.last_probes = {path: each for path, each in self.last_probes.items() if each[0] >= oldest}
         shown = ((end, [each for each in its if each[0] >= oldest]) for end, its in self._shown.items())
         self._shown = {end: its for end, its in shown if its}
         for path in [path for path, reading in self.readings.items() if reading.at < oldest]:

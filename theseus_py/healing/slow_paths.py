@@ -16,7 +16,7 @@ import numpy as np
 from theseus_py.healing.blame import Indices, Nic
 from theseus_py.healing.causes import SURVEY_SECONDS, Cause
 from theseus_py.healing.layout import rounded_down
-from theseus_py.healing.paths import AGAIN_SECONDS, KEPT_SECONDS, STARVED, Path, Paths, Reading
+from theseus_py.healing.paths import AGAIN_SECONDS, KEPT_SECONDS, MARGIN, STARVED, Path, Paths, Reading
 
 _FOLLOWED = 8  # the paths that are examined at a time; so many marks that no plan can avoid suffice for a trunk
 _MOST_MARKED = 64
@@ -84,7 +84,7 @@ class SlowPaths:
 
     def _review(self, now: float, path: Path, mark: _Mark, nics: Collection[Nic]) -> None:
         paths = self._paths
-        if paths.recovered.get(path, -math.inf) > mark.at or path[0] in nics or path[1] in nics:
+        if self._has_recovered(path, mark) or path[0] in nics or path[1] in nics:
             del self.marked[path]
             return
         if (reading := paths.readings.get(path)) is not None and reading.measured_at > mark.at:
@@ -99,6 +99,13 @@ class SlowPaths:
             paths.drop(path)
         elif mark.is_used and now - max(mark.at, paths.tried_at(path)) >= AGAIN_SECONDS / 2:
             self.probes.add(path)
+
+    def _has_recovered(self, path: Path, mark: _Mark) -> bool:
+        """After a relapse, a mark outlasts its reading, and a fast probe then has nothing to refute."""
+        paths = self._paths
+        at, rate = paths.last_probes.get(path, (-math.inf, 0.0))
+        is_faster = path not in paths.readings and at > mark.at and rate > mark.speed + MARGIN
+        return is_faster or paths.recovered.get(path, -math.inf) > mark.at
 
     def _examine(self, now: float, path: Path, reading: Reading, nics: Collection[Nic]) -> None:
         """Marks a path, or asks for the probes that are missing."""
