@@ -236,7 +236,7 @@ class Paths:
 
     def _take_slow_probe(self, now: float, path: Path, probe: Probe, *, is_firm: bool) -> None:
         reading, speeds = self.readings.get(path), (probe.carried(0), probe.carried(1))
-        if reading is None or (is_firm and not reading.is_firm):
+        if reading is None or (not reading.is_firm if is_firm else reading.is_doubtful):
             reading = self._begin(path, now, now)
         elif (
             is_firm and reading.rate > 0 and (probe.rate == 0 or (not self.are_too_fast and _is_worse(reading, speeds)))

@@ -36,6 +36,7 @@ class _Mark:
     is_used: bool  # by the ranks, and not only by probes
     has_detour: bool  # at that time
     limit: float  # the speed to which it holds its source
+    best: float  # the highest rate of its readings
 
 
 class SlowPaths:
@@ -89,7 +90,7 @@ class SlowPaths:
             return
         if (reading := paths.readings.get(path)) is not None and reading.measured_at > mark.at:
             mark.at, mark.is_used = reading.measured_at, mark.is_used or reading.is_used
-            mark.has_detour = self._has_detour(path, nics)
+            mark.has_detour, mark.best = self._has_detour(path, nics), max(mark.best, reading.rate)
             if (speed := self._speed(path)) <= _WORTH_A_CHANGE * mark.speed:
                 mark.speed = speed
             if (limit := _limit(now, reading)) <= _WORTH_A_CHANGE * mark.limit:
@@ -104,7 +105,7 @@ class SlowPaths:
         """After a relapse, a mark outlasts its reading, and a fast probe then has nothing to refute."""
         paths = self._paths
         at, rate = paths.last_probes.get(path, (-math.inf, 0.0))
-        is_faster = path not in paths.readings and at > mark.at and rate > mark.speed + MARGIN
+        is_faster = path not in paths.readings and at > mark.at and rate > mark.best + MARGIN
         return is_faster or paths.recovered.get(path, -math.inf) > mark.at
 
     def _examine(self, now: float, path: Path, reading: Reading, nics: Collection[Nic]) -> None:
@@ -125,8 +126,8 @@ class SlowPaths:
             hold = (
                 min(2 * self._tried[path].hold, _LONGEST_HOLD_SECONDS) if path in self._tried else _FIRST_HOLD_SECONDS
             )
-            has_detour = self._has_detour(path, nics)
-            self.marked[path] = _Mark(self._speed(path), now, hold, reading.is_used, has_detour, _limit(now, reading))
+            has_detour, limit = self._has_detour(path, nics), _limit(now, reading)
+            self.marked[path] = _Mark(self._speed(path), now, hold, reading.is_used, has_detour, limit, reading.rate)
             return
         doubted = [end for end in zip(path, range(2), strict=True) if not paths.is_excused(end, reading)]
         if len(doubted) == 2 and now - reading.since < AGAIN_SECONDS / 2:
