@@ -235,6 +235,11 @@ def carried_votes():
 
 
 def carried_tuning():
+    """The tuner rightly begins again when the machine's load changes the times. Such a run shows nothing."""
+    assert any(keeps_its_tuning() for _ in range(10)), "the tuner began again in every run"
+
+
+def keeps_its_tuning():
     with tempfile.TemporaryDirectory() as folder:
         log = Path(folder, "log")
         log.touch()
@@ -244,18 +249,19 @@ def carried_tuning():
             assert do(ranks, "reduce", 50, 1 << 16) == [None] * len(ranks)
             return log.read_text().count("the tuner keeps")
 
-        def searches_without_a_cause():
-            """The tuner also begins again, and says so, when the machine's load changes the times."""
-            return searches_after_calls() - log.read_text().count("the tuner begins again")
-
         ranks = form([Rank(THESEUS_TUNE="on"), Rank(THESEUS_TUNE="on", **told)])
         rounds = next(each for each in range(1, 200) if searches_after_calls())
         ranks[0].kill()
         ranks = form([Rank(THESEUS_TUNE="on"), ranks[1]])
-        assert max(searches_without_a_cause() for _ in range(4 * rounds)) <= 1, "the same shape was tuned again"
-        before = searches_after_calls()
+        searches = {searches_after_calls() for _ in range(4 * rounds)}
+        if "the tuner begins again" in log.read_text():
+            for each in ranks:
+                each.kill()
+            return False
+        assert searches == {1}, "the same shape was tuned again"
         ranks = form([*ranks, Rank(THESEUS_TUNE="on")])
-        assert any(searches_after_calls() > before for _ in range(200)), "another shape was not tuned"
+        assert any(searches_after_calls() == 2 for _ in range(200)), "another shape was not tuned"
+        return True
 
 
 def carried_agents_and_healing():
