@@ -1,7 +1,7 @@
 """The training steps of this process, for the job's record, LEVELLER and Hermod.
 
 They come from `theseus_py.step()` or, until that is called, from PyTorch's optimizers. `theseus run` also loads this
-file into a Python that lacks Theseus, so it imports nothing but the standard library and torch.
+file into a Python that lacks Theseus, so it imports nothing but this package, the standard library and torch.
 """
 
 from __future__ import annotations
@@ -14,24 +14,23 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from theseus_common.step_reports import StepReporter
+
 __all__ = ["Steps", "steps"]
 
 _RETRY_SECONDS = 1.0  # looking for a library that is not loaded searches the disk
-# A program may then go on in a CUDA graph, and LEVELLER reads no log once it has been told of a step.
-_WARM_UP_STEPS = 16
 
 
 class Steps:
     """The count, and the hooks that feed it.
 
     has_stepped: set by every step and by every optimizer; Hermod clears it
-    on_optimizer: called for each step that the optimizers count after a warm-up, in a process with communicators
     observer: called with each optimizer that has stepped in eager code; it must not raise
     """
 
     def __init__(self) -> None:
         self.has_stepped = False
-        self.on_optimizer: Callable[[], None] = lambda: None
+        self.reporter = StepReporter()
         self.observer: Callable[[Any], None] | None = None
         self._explicit = self._by_optimizers = 0
         self._in_step: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -49,6 +48,7 @@ class Steps:
         self.has_stepped = True
         self._explicit += count
         self._publish()
+        self.reporter.report(self.count)
 
     def hook_optimizers(self) -> None:
         """Counts the steps of all optimizers from now on. Further calls do nothing."""
@@ -70,7 +70,7 @@ class Steps:
 
         def stop_counting() -> None:
             self._is_incomplete = True
-            self._publish()
+            self._announce()
 
         def before(*_: Any) -> None:
             self._is_inside = True
@@ -95,10 +95,14 @@ class Steps:
         if id(optimizer) in self._in_step or not self._in_step:
             self._in_step.clear()
             self._by_optimizers += 1
-            if not self._explicit and self._publish() and self.count > _WARM_UP_STEPS:
-                with contextlib.suppress(Exception):  # the program has not asked for this, and must not fail by it
-                    self.on_optimizer()
+            self._announce()
         self._in_step[id(optimizer)] = optimizer
+
+    def _announce(self) -> None:
+        """Passes the optimizers' count on, unless the process may be no rank of a job."""
+        if not self._explicit and (self._publish() or _is_rank_of_named_job()):
+            with contextlib.suppress(Exception):  # the program has not asked for this, and must not fail by it
+                self.reporter.report(self.count)
 
     def _publish(self) -> bool:
         """Shows the count to the host's agent. Returns whether this process has had a communicator."""
@@ -107,6 +111,14 @@ class Steps:
             with contextlib.suppress(OSError, AttributeError):  # not loaded, or an earlier release
                 self._set_steps = ctypes.PyDLL("libtheseus.so.0", os.RTLD_NOLOAD).theseus_set_steps
         return self._set_steps is not None and bool(self._set_steps(ctypes.c_uint64(self.count)))
+
+
+def _is_rank_of_named_job() -> bool:
+    """For a job on gloo or on NCCL alone, which has no communicator of ours."""
+    import torch.distributed as dist
+
+    is_named = "LEVELLER_JOB" in os.environ or "THESEUS_JOB_ID" in os.environ
+    return is_named and dist.is_available() and dist.is_initialized()
 
 
 steps = Steps()

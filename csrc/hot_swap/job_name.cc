@@ -21,15 +21,17 @@ OwnJobName& own_job_name() {
   return per_process([] { return new OwnJobName; });
 }
 
+bool is_drawn(const std::string& name, const std::string& prefix, size_t digits) {
+  return name.size() == prefix.size() + digits && name.starts_with(prefix) &&
+         name.find_first_not_of("0123456789abcdef", prefix.size()) == std::string::npos;
+}
+
 }  // namespace
 
+bool is_name_of_run(const std::string& name) { return is_drawn(name, "job-auto-", 8); }
+
 bool is_given_name(const std::string& name) {
-  const auto is_drawn = [&](const std::string& prefix, size_t digits) {
-    return name.size() == prefix.size() + digits && name.starts_with(prefix) &&
-           name.find_first_not_of("0123456789abcdef", prefix.size()) == std::string::npos;
-  };
-  // The first is as in theseus_py/cli/run.py.
-  return !name.empty() && !is_drawn("job-auto-", 8) && (name == settings::job_id() || !is_drawn("", 32));
+  return !name.empty() && !is_name_of_run(name) && (name == settings::job_id() || !is_drawn(name, "", 32));
 }
 
 void describe_job(Peer& self) {

@@ -21,7 +21,9 @@ struct JobName {
   uint64_t since_ns = 0;   // wall clock; the older name precedes, so that a running job keeps its name
 };
 
-// False for the names that `theseus run` draws and for a communicator's id, which may differ inside one job.
+// Whether `theseus run` has drawn the name (theseus_py/cli/run.py).
+bool is_name_of_run(const std::string& name);
+// False for such a name and for a communicator's id, which may differ inside one job.
 bool is_given_name(const std::string& name);
 // Fills in the job of this process's own record.
 void describe_job(Peer& self);

@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <atomic>
 #include <cerrno>
+#include <cstdlib>
 #include <functional>
 #include <string>
 
@@ -21,6 +22,7 @@
 #include "bootstrap/interfaces.h"
 #include "bootstrap/process_server.h"
 #include "drivers/verbs/paths.h"
+#include "hot_swap/job_name.h"
 #include "ranks/priority/coflow.h"
 #include "transport/tcp/traffic_class.h"
 
@@ -141,11 +143,21 @@ class Client {
   bool ranked_ = false;
 };
 
+// `theseus run` may draw another name on each host, so the launcher's rendezvous address replaces a drawn one.
+// theseus_common/step_reports.py has the same rule.
+std::string name_of_job() {
+  std::string name = settings::leveller_job();
+  const char* const address = std::getenv("MASTER_ADDR");
+  if (!is_name_of_run(name) || address == nullptr || *address == '\0') return name;
+  const char* const port = std::getenv("MASTER_PORT");
+  return std::string(address) + ":" + (port != nullptr ? port : "");
+}
+
 }  // namespace
 
 void JobLevelClient::start(const std::string& socket_name) {
   std::atomic<bool>& started = per_process([] { return new std::atomic<bool>(false); });
-  const std::string job = settings::leveller_job();
+  const std::string job = name_of_job();
   if (job.empty() || is_forked_child() || started.exchange(true)) return;
   const Result<ProcessServer*> server = ProcessServer::get();
   if (!server.ok()) return;

@@ -20,7 +20,7 @@ from leveller.enforce import nfnetlink
 from leveller.jobs import pairs, sockets, theseus
 from leveller.probe import packets
 from leveller.tracker import LineParser
-from theseus_py import progress
+from theseus_common import step_reports
 
 seeded = settings(derandomize=True, deadline=None, max_examples=sized(150, 30), database=None)
 GID = bytes(10) + b"\xff\xff\x0a\0\0\x01"
@@ -51,7 +51,7 @@ def frame(kind: int, payload: bytes) -> bytes:
 DECODERS: dict[str, tuple[Callable[[bytes], object], bytes, tuple[type[Exception], ...]]] = {
     "report": (wire.decode, REPORT, (wire.BadMessage,)),
     "levels": (wire.decode, wire.encode(wire.Levels(1, 6, [0, 5], ["job"])), (wire.BadMessage,)),
-    "greeting": (theseus.parse_hello, progress._hello("job")[8:], (theseus.BadFrame,)),
+    "greeting": (theseus.parse_hello, step_reports._hello("job")[8:], (theseus.BadFrame,)),
     "connections": (theseus.parse_connections, struct.pack("<I", 1) + GID * 2 + bytes(4), (theseus.BadFrame,)),
     "icmpv6": (lambda data: packets.read_answer_v6(data, "fd00::9"), b"\x03" + bytes(7) + PROBE, ()),
     "sockets": (
@@ -116,7 +116,7 @@ PAIR = frame(pairs.HELLO, struct.pack("<I", 1)) + frame(
     pairs.PAIR, struct.pack("<16sI16sIIIII", GID, 5, GID, 6, 1, 0, 0, 0)
 )
 STREAMS = [
-    progress._hello("job") + frame(theseus.STEP, bytes(16)) + frame(theseus.CONNECTIONS, bytes(4)),
+    step_reports._hello("job") + frame(theseus.STEP, bytes(16)) + frame(theseus.CONNECTIONS, bytes(4)),
     PAIR + frame(pairs.MARKED, struct.pack("<16sIII", GID, 5, 4, errno.EPROTO)) + frame(pairs.PEER, bytes(60)),
     PAIR + frame(pairs.MARKED, struct.pack("<16sIII", GID, 5, 4, 2**32 - 1)),
 ]

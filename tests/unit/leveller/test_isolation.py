@@ -162,7 +162,7 @@ def test_the_operator_learns_why_a_job_has_no_rate(tmp_path: Path, caplog: pytes
 
 def test_a_count_that_cannot_be_meant_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     counts: list[int] = []
-    monkeypatch.setattr(progress._progress, "step", counts.append)
+    monkeypatch.setattr(progress.steps, "add", counts.append)
     with pytest.warns(RuntimeWarning, match="counts as one"):
         progress.step(1_900_000_000 * 10**9)
     assert counts == [1]

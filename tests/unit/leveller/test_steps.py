@@ -16,6 +16,8 @@ from leveller.core.owners import Claim
 from leveller.jobs import theseus
 from leveller.jobs.processes import user_name
 from leveller.jobs.theseus import BadFrame, TheseusJobs, parse_connections, parse_hello
+from theseus_common import step_reports
+from theseus_common.steps import steps
 from theseus_py import progress
 
 
@@ -24,8 +26,9 @@ def name(monkeypatch: pytest.MonkeyPatch) -> str:
     """A socket of this test's own, and no step said so far."""
     made = f"\0theseus-leveller-test-{os.getpid()}-{time.monotonic_ns()}"
     monkeypatch.setattr(theseus, "NAME", made)
-    monkeypatch.setattr(progress, "_NAME", made)
-    monkeypatch.setattr(progress, "_progress", progress._Progress())
+    monkeypatch.setattr(step_reports, "_NAME", made)
+    monkeypatch.setattr(steps, "reporter", step_reports.StepReporter())
+    monkeypatch.setattr(steps, "_explicit", 0)
     monkeypatch.setenv("LEVELLER_JOB", "llama")
     return made
 
@@ -64,12 +67,38 @@ def test_steps_are_received() -> None:
 
 
 @pytest.mark.usefixtures("name")
+def test_a_count_that_falls_is_withdrawn_first() -> None:
+    async def body(_: TheseusJobs, said: list[tuple[int, int, float]]) -> None:
+        for count in (0, 4, 4, 1, 0, 0, 9):
+            steps.reporter.report(count)
+        await until(lambda: said and said[-1][1] == 9)
+        assert [step for _, step, _ in said] == [4, 0, 1, 0, 9]
+
+    listening(body)
+
+
+@pytest.mark.parametrize(
+    "given, expected",
+    [
+        ({"LEVELLER_JOB": "a", "THESEUS_JOB_ID": "b", "MASTER_ADDR": "n1"}, "a"),
+        ({"THESEUS_JOB_ID": "b", "MASTER_ADDR": "n1"}, "b"),
+        ({"THESEUS_JOB_ID": "job-auto-0123abcd", "MASTER_ADDR": "n1", "MASTER_PORT": "29500"}, "n1:29500"),
+        ({"THESEUS_JOB_ID": "job-auto-0123abcd"}, "job-auto-0123abcd"),
+        ({"MASTER_ADDR": "n1", "MASTER_PORT": "1"}, "n1:1"),
+        ({}, ""),
+    ],
+)
+def test_the_launcher_names_a_job_that_the_user_has_not(given, expected) -> None:
+    assert step_reports._job(given) == expected
+
+
+@pytest.mark.usefixtures("name")
 def test_steps_before_an_agent_came_are_counted() -> None:
     """Nobody hears the first two; the third says three."""
     progress.step(2)
 
     async def body(_: TheseusJobs, said: list[tuple[int, int, float]]) -> None:
-        progress._progress._try_at = 0.0
+        steps.reporter._try_at = 0.0
         progress.step()
         await until(lambda: said)
         assert said[0][:2] == (os.getpid(), 3)
@@ -85,7 +114,7 @@ def test_a_dead_agent_does_not_disturb_the_job() -> None:
         progress.step()
 
     async def body(_: TheseusJobs, said: list[tuple[int, int, float]]) -> None:
-        progress._progress._try_at = 0.0
+        steps.reporter._try_at = 0.0
         progress.step()
         await until(lambda: said)
         assert said[-1][:2] == (os.getpid(), 4)
@@ -153,7 +182,7 @@ def test_processes_mark_their_own_connections(name: str) -> None:
         progress.step()  # says steps alone, and is told nothing
         process = socket.socket(socket.AF_UNIX)
         process.connect(name)
-        process.sendall(progress._hello("llama") + said_connections(IPV4, IPV6))
+        process.sendall(step_reports._hello("llama") + said_connections(IPV4, IPV6))
         process.setblocking(False)
         await until(jobs.news)
         assert not jobs.news()

@@ -62,7 +62,8 @@ def test_perf_names_the_host_of_the_file(run: Run) -> None:
 @pytest.mark.parametrize(
     "code",
     [
-        "from theseus_py import progress; print(progress._job())",
+        "from theseus_common.step_reports import _job\nfrom theseus_py.progress import steps\n"
+        "print(_job(steps.reporter.environment()))",
         "from theseus_py import Communicator, launch\n"
         "launch.exchange_unique_id = lambda place, create: print(place.job) or create()\n"
         "Communicator.from_env().destroy()",
