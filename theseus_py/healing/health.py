@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 from theseus_py.healing.blame import AnyFlow, Indices, Nic, Observation, Window, ends_of, flow_between
 from theseus_py.healing.bursts import Clock
 from theseus_py.healing.causes import SURVEY_SECONDS, Cause, Causes
+from theseus_py.healing.conclusions import Conclusions
 from theseus_py.healing.evidence import Evidence
 from theseus_py.healing.nic_state import PROBE_DEGRADED, NicState, Settings, health_step
 from theseus_py.healing.paths import Path, Paths, Probe, path_of
@@ -83,6 +84,7 @@ class Monitor:
         self._paths = Paths(self.ids)
         self._causes = Causes(self.ids, self._paths, shared=shared)
         self._slow_paths = SlowPaths(self.ids, self._paths)
+        self._conclusions = Conclusions(self._paths)
         self._seen = Evidence(self.ids, given, usual, self.settings.limits, self._paths)
         self._clock = Clock()
         self._changed_at = -math.inf
@@ -133,8 +135,13 @@ class Monitor:
 
     @property
     def named(self) -> dict[Nic, tuple[int, ...]]:
-        """Returns the marked NICs that are at fault for certain, with their slow directions (0: out, 1: in)."""
+        """Returns the marked NICs that are proven to be at fault, with their slow directions (0: out, 1: in)."""
         return self._causes.named
+
+    @property
+    def reported(self) -> dict[Nic, tuple[int, ...]]:
+        """Returns those of `named` that are certain enough to tell an operator (conclusions.py)."""
+        return {nic: ways for nic, ways in self.named.items() if self._conclusions.is_certain(nic)}
 
     @property
     def suspected(self) -> Collection[Nic]:
@@ -150,7 +157,7 @@ class Monitor:
     @property
     def causes(self) -> tuple[Cause, ...]:
         """Returns what explains the slow paths."""
-        return self._causes.found + self._slow_paths.found
+        return self._conclusions.found
 
     @property
     def planned(self) -> NDArray[np.float64]:
@@ -170,6 +177,7 @@ class Monitor:
     def inherit(self, named: Mapping[Nic, tuple[int, ...]]) -> None:
         """Takes over what another monitor had `named`. All other inherited marks need a new proof."""
         self._causes.named = {nic: ways for nic, ways in named.items() if nic in self.marked}
+        self._conclusions.inherit(self.named)
 
     def note_relieved(self, now: float, nics: Collection[Nic]) -> set[Nic]:
         """Takes in the NICs around which the net plugin has detours. Named ones keep their health, without probes.
@@ -243,6 +251,7 @@ class Monitor:
         lowered = {nic for nic in changed if not (self._nics[nic].is_rising or self._slow_paths.ends_beside(nic))}
         self._causes.update(now, self.marked, self._outliers.keys() | (lowered & seen.outlier.leading(at)))
         is_rerouted = self._probing and self._slow_paths.update(now, self.marked)
+        self._conclusions.update(now, self._causes.found + self._slow_paths.found, self.marked, self._slow_paths.marked)
         was_even, self._is_even = self._is_even, self._probing and seen.even_since <= now and not self.named
         is_rerouted |= was_even != self._is_even and bool(self.marked or self._slow_paths.limits)
         self._choose_probes(now, window, backlog)

@@ -111,7 +111,7 @@ class Leader:
     def _direct(self, session: int) -> None:
         assert self.layout is not None and self.monitor is not None
         self._speeds = self.monitor.speeds
-        slow = self.layout.slow_nics(self.monitor.marked, self.monitor.named, self._speeds)[:_SLOW_NICS_SHOWN]
+        slow = self.layout.slow_nics(self.monitor.marked, self.monitor.reported, self._speeds)[:_SLOW_NICS_SHOWN]
         # Health is a fraction of this, which is a guess until a lasting backlog has measured the NICs.
         usual = float(self.monitor.capacity.max() or self.monitor.current)
         usual = usual if self.monitor.knows_capacity else self._guess_capacity(0.0, usual)
