@@ -22,7 +22,7 @@ from theseus_py.healing.paths import AGAIN_SECONDS, KEPT_SECONDS, MARGIN, STARVE
 
 SURVEY_SECONDS = 6.0  # a question that is still open by then is reported as such, and probed less often
 # Suspects are listed only after this long if another NIC is named, or if they are no slower than on a busy machine.
-_DOUBT_SECONDS, _MILD = 20.0, 0.6
+DOUBT_SECONDS, _MILD = 20.0, 0.6
 _WITNESSES = 2
 _EXAMINED = 8  # the cases that are examined at a time, which bounds the work of a step and its probes
 _ALIKE = 1 / 3  # NICs behind one bottleneck get at least this part of each other's speed
@@ -424,7 +424,7 @@ class Causes:
             case.is_doubtful |= bool(self.named)
             if case.rivals is None or case.partners <= self.named.keys() or set() < case.users <= self.named.keys():
                 continue  # not measured, like an inherited mark, or explained
-            if (case.is_doubtful or health > _MILD) and now - case.since < _DOUBT_SECONDS:
+            if (case.is_doubtful or health > _MILD) and now - case.since < DOUBT_SECONDS:
                 continue
             rivals = case.rivals - self.named.keys()
             if case.is_host and len(rivals) != 1:

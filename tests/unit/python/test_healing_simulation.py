@@ -9,13 +9,16 @@ import os
 import pickle
 import random
 
+import numpy as np
 import pytest
 from unit.python.simulated_job import AGENT_RATE, WINDOWS, Job
 from unit.python.simulated_network import Fault, Nic, Shape
 
 from benchmarks.healing import scale_monitor
 from theseus_py.agent.peers.probe import PROBE_SECONDS
-from theseus_py.healing.paths import KEPT_SECONDS
+from theseus_py.healing.causes import Cause
+from theseus_py.healing.conclusions import Conclusions
+from theseus_py.healing.paths import KEPT_SECONDS, Paths, Probe
 
 SEEDS = os.environ.get("THESEUS_TEST_SEEDS", "1-24").split("-")
 ONCE_FAILED = (
@@ -140,6 +143,20 @@ def test_a_second_slow_nic_is_named_beside_a_lasting_fault(rate: float, first: F
     job.run(15.0)
     job.set_faults([first, Fault("nic", (0, 1), 0.3)])
     assert job.run(15.0, lambda: (0, 1) in job.named), job.story("the slow NIC is not named")
+
+
+def test_a_name_waits_beside_unexplained_trouble_but_not_for_ever() -> None:
+    paths, nic = Paths(np.ones((4, 2), dtype=int)), Cause("nic", ((1, 0),), 0.1)
+    other, conclusions, told = ((1, 1), (2, 1)), Conclusions(paths), []
+    for now in range(30):
+        for _ in range(2):
+            paths.take_probe(now, other, Probe(0.3))
+        conclusions.update(now, [nic], [(1, 0)], [])
+        told.append(conclusions.found == (nic,))
+    assert told == [False] * 20 + [True] * 10
+    explained = Conclusions(paths)
+    explained.update(30, [nic], [(1, 0)], [other])
+    assert explained.found == (nic,)
 
 
 @pytest.mark.parametrize("seed", range(3))
