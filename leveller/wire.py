@@ -81,9 +81,10 @@ class FlowReport(msgspec.Struct, frozen=True, array_like=True):
 class JobReport(msgspec.Struct, frozen=True):
     """A job as one host sees it.
 
-    completed: iterations since `elapsed` seconds ago; `ideal`: seconds of one alone, None where not measured here, as a
-    median of `measured` ones; `rate`: R over the agent's window, where it has one; `user`: who runs it; `claimed`: the
-    name that it asks for, where `id` differs; `problem`: why no iteration is counted. The rest is from the jobs file.
+    completed: iterations since `elapsed` seconds ago; `ideal`: seconds of one alone, None where not measured here, after
+    `measured` ones; `rate`: R, None where unknown; `user`: who runs it; `claimed`: the name that it asks for, where
+    `id` differs; `problem`: why no iteration is counted; `due`: its ideal time should be measured again; `overdue`: it
+    starves or pauses. The rest is from the jobs file.
     """
 
     id: Name
@@ -100,6 +101,8 @@ class JobReport(msgspec.Struct, frozen=True):
     user: Annotated[str, msgspec.Meta(max_length=64)] = ""
     claimed: Name | None = None
     problem: Reason = ""
+    due: bool = False
+    overdue: bool = False
 
 
 class Report(msgspec.Struct, tag="report", frozen=True):
@@ -117,12 +120,18 @@ class Ask(msgspec.Struct, tag="ask", frozen=True):
 
 
 class Levels(msgspec.Struct, tag="levels", frozen=True):
-    """`levels` of the flows of the host's report `number`, job by job in its order, each from 0 to `count` - 1."""
+    """`levels` of the flows of the host's report `number`, job by job in its order, each from 0 to `count` - 1.
+
+    first: the jobs that no other can delay; an earlier release's controller sends only `profiling`
+    rivals: how many other jobs a job meets, if any
+    """
 
     number: Count
     count: Annotated[int, msgspec.Meta(ge=1, le=64)]
     levels: Annotated[list[Annotated[int, msgspec.Meta(ge=0, le=63)]], msgspec.Meta(max_length=MOST_FLOWS)]
     profiling: Annotated[list[Name], msgspec.Meta(max_length=MOST_JOBS)] = []
+    first: Annotated[list[Name], msgspec.Meta(max_length=MOST_JOBS)] | None = None
+    rivals: Annotated[dict[Name, Count], msgspec.Meta(max_length=MOST_JOBS)] = {}
 
 
 class Refusal(msgspec.Struct, frozen=True):

@@ -2,29 +2,26 @@
 
 from __future__ import annotations
 
-import json
 import os
-import secrets
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 
+from benchmarks.leveller.deployment import Deployment, start_logged
 from benchmarks.rigs import real_nccl
-from leveller.core.ideal import IdealTime
+from leveller.core.ideal import typical
 from theseus_py.testbed import Testbed
-from theseus_py.testbed.bed import HostProcess
 from theseus_py.testbed.job import rank_environments
 
 __all__ = ["ON_NCCL", "BedJob", "Cluster", "Shape"]
 
 # The backends that are NVIDIA's NCCL on emulated GPUs: with its own sockets, and with our net plugin.
 ON_NCCL = ("nccl", "nccl-plugin")
-_ROOT = Path(__file__).resolve().parents[2]
 _RANK = Path(__file__).with_name("leveller_rank.py")
-_PORT = 7400
 _EAGER = "eager"
 _ADVISED = {
     "/proc/sys/net/ipv4/tcp_rto_min_us": "2000000",  # from Linux 6.11 on
@@ -76,9 +73,7 @@ class BedJob:
         environments = rank_environments(bed.shape, self.hosts, 1, number + 1, extra)
         self._ranks = []
         for host, environment in zip(self.hosts, environments, strict=True):
-            output = os.open(folder / f"{self.name}-{host}.log", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-            self._ranks.append(bed.start(host, command, environment=environment, stdout=output, stderr=output))
-            os.close(output)
+            self._ranks.append(start_logged(bed, host, command, environment, folder / f"{self.name}-{host}.log"))
 
     def pause(self) -> None:
         """Lets no iteration begin after the next, which rank 1 may have begun already."""
@@ -120,10 +115,7 @@ class BedJob:
         self.pause()
         self.come_to_rest()
         ends = self.ends()[before + 1 : before + iterations + 2]
-        measured = IdealTime()
-        for step, end in enumerate(ends):
-            measured.record(step, end)
-        self.ideal = measured.value or 0.0
+        self.ideal = typical([end - before for before, end in pairwise(ends)])
 
     def rate(self, begin: float, end: float) -> float:
         """R between two moments: from the first iteration that ends there to the last, so that no part is lost."""
@@ -141,9 +133,6 @@ class Cluster:
         self.bed = Testbed(2 * len(shapes), 1, "1gbit", priorities=True, leaves=2, spines=1, trunk=trunk)
         self._be_patient()
         self.jobs = [BedJob(self.bed, folder, number, shape, backend) for number, shape in enumerate(shapes)]
-        self._secret = folder / "secret"
-        self._secret.write_text(secrets.token_hex(32))
-        self._secret.chmod(0o600)
 
     def __enter__(self) -> Cluster:
         return self
@@ -188,26 +177,13 @@ class Cluster:
 
     @contextmanager
     def _leveller(self, policy: str, period: float) -> Iterator[None]:
-        address = self.bed.shape.management_address(0)
-        controller = ["controller", "--listen", f"0.0.0.0:{_PORT}", "--policy", policy, "--period", str(period)]
-        controller += ["--ask-every", str(max(0.1, period / 2)), "--no-profile"]
+        controller = ["--policy", policy, "--period", str(period), "--ask-every", str(max(0.1, period / 2))]
         jobs = self.folder / "jobs.toml"
         jobs.write_text("\n".join(self._entry(job) for job in self.jobs))
-        started = [self._start(0, controller)]
-        try:
-            for host in range(self.bed.shape.hosts):
-                agent = ["agent", "--controller", f"{address}:{_PORT}", "--host", f"host{host}", "--jobs", str(jobs)]
-                started.append(self._start(host, agent))
-            self._wait_for_marks(address)
+        with Deployment(self.bed, self.folder, [*controller, "--no-profile"], ["--jobs", str(jobs)]) as leveller:
+            self._wait_for_marks(leveller)
             yield
-            for each in started:
-                if each.poll() is not None:
-                    raise RuntimeError(f"a process of LEVELLER ended with {each.poll()}: see {self.folder}")
-        finally:
-            for each in started:
-                each.kill()
-                with suppress(TimeoutError):
-                    each.wait(5)
+            leveller.check()
 
     def _entry(self, job: BedJob) -> str:
         communicate = max(1e-3, job.ideal - job.shape.compute)
@@ -216,43 +192,14 @@ class Cluster:
             f"communicate = {communicate}\nweight = {job.shape.weight}\n"
         )
 
-    def _start(self, host: int, arguments: Sequence[str]) -> HostProcess:
-        output = os.open(
-            self.folder / f"leveller-{arguments[0]}-{host}.log", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600
-        )
-        command = [sys.executable, "-m", "leveller", *arguments, "--secret", str(self._secret)]
-        environment = {**os.environ, "PYTHONPATH": str(_ROOT)}
-        try:
-            return self.bed.start(host, command, environment=environment, stdout=output, stderr=output)
-        finally:
-            os.close(output)
-
-    def _wait_for_marks(self, address: str) -> None:
+    def _wait_for_marks(self, leveller: Deployment) -> None:
         """Until every agent has marked its job's flows and none was refused."""
         deadline = time.monotonic() + 30
-        said = ""
-        while time.monotonic() < deadline:
-            said = self._status(address)
-            with suppress(json.JSONDecodeError, KeyError):
-                status = json.loads(said)
-                hosts = status["hosts"]
-                if any(host["refused"] for host in hosts):
-                    raise RuntimeError(f"marks are refused: {hosts}")
-                if len(hosts) == self.bed.shape.hosts and all(host["marked"] for host in hosts):
-                    return
-            time.sleep(0.1)
-        raise RuntimeError(f"LEVELLER does not mark all flows: {said[-500:]}")
-
-    def _status(self, address: str) -> str:
-        reading, writing = os.pipe()
-        command = [sys.executable, "-m", "leveller", "status", "--json", "--controller", f"{address}:{_PORT}"]
-        command += ["--secret", str(self._secret)]
-        environment = {**os.environ, "PYTHONPATH": str(_ROOT)}
-        nowhere = os.open(os.devnull, os.O_WRONLY)
-        process = self.bed.start(0, command, environment=environment, stdout=writing, stderr=nowhere)
-        os.close(writing)
-        os.close(nowhere)
-        with os.fdopen(reading) as pipe:
-            said = pipe.read()
-        process.wait(10)
-        return said
+        while True:
+            hosts = leveller.status()["hosts"]
+            if any(host["refused"] for host in hosts):
+                raise RuntimeError(f"marks are refused: {hosts}")
+            if len(hosts) == self.bed.shape.hosts and all(host["marked"] for host in hosts):
+                return
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"LEVELLER does not mark all flows: {hosts}")

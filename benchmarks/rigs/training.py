@@ -8,10 +8,11 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from pathlib import Path
 
 from benchmarks.rigs import cuda_torch, real_nccl
 from benchmarks.rigs.cluster import THESEUS, Cluster
-from benchmarks.rigs.machine import ROOT, topology
+from benchmarks.rigs.machine import ROOT, RealNccl, topology
 from benchmarks.rigs.steps import Program, Step, steps_in
 from benchmarks.rigs.verbs import LIBRARY, on_testbed
 from theseus_py.report.reader import newest_record, read
@@ -39,11 +40,36 @@ def script_of(*programs: Program) -> list[str]:
     return ["-m", "benchmarks.rigs.programs", *map(str, programs)]
 
 
-def _inherited() -> dict[str, str]:
+def inherited() -> dict[str, str]:
     """This process's environment without its settings, so that a job runs at the defaults."""
     dropped = ("THESEUS_", "NCCL_", "TORCH_", "FAKE_", "PYTHON")
     kept = {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
     return kept | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+
+
+def environment_of(
+    release: RealNccl, state: Path, host: int, nics: Sequence[str], flops: float = 0, verbs: bool = False
+) -> dict[str, str]:
+    """Returns the environment of a host with an emulated GPU for each NIC. `state` is its own folder."""
+    machine = release.at_defaults(state)
+    (state / "topology.xml").write_text(topology(nics, len(nics), sockets=2))
+    if verbs:
+        machine |= on_testbed(state, host, nics)
+        machine["LD_LIBRARY_PATH"] += f":{LIBRARY.parent}"
+    return {
+        **inherited(),
+        **cuda_torch.with_operators(machine, flops),
+        "FAKE_GPUS": str(len(nics)),
+        "FAKE_MEMORY": str(GPU_MEMORY),
+        "FAKE_LAUNCH_LOG": "1",
+        "CUDA_DEVICE_MAX_CONNECTIONS": "1",
+        "PET_NODE_RANK": str(host),
+        "NCCL_HOSTID": f"host{host}",
+        "NCCL_SOCKET_IFNAME": "=" + ",".join(nics),
+        "GLOO_SOCKET_IFNAME": "mgmt0",
+        "THESEUS_RECORD_DIR": str(state / "records"),
+        "THESEUS_STATE_DIR": str(state),
+    }
 
 
 class Training(Cluster):
@@ -83,28 +109,9 @@ class Training(Cluster):
         )
 
     def _environment(self, host: int, flops: float) -> dict[str, str]:
-        state, nics = self.folder / f"host{host}", self.bed.shape.interfaces()
+        state = self.folder / f"host{host}"
         state.mkdir(0o700)
-        machine = self.release.at_defaults(state)
-        (state / "topology.xml").write_text(topology(nics, len(nics), sockets=2))
-        if self._verbs:
-            machine |= on_testbed(state, host, nics)
-            machine["LD_LIBRARY_PATH"] += f":{LIBRARY.parent}"
-        return {
-            **_inherited(),
-            **cuda_torch.with_operators(machine, flops),
-            **self._site,
-            "FAKE_GPUS": str(len(nics)),
-            "FAKE_MEMORY": str(GPU_MEMORY),
-            "FAKE_LAUNCH_LOG": "1",
-            "CUDA_DEVICE_MAX_CONNECTIONS": "1",
-            "PET_NODE_RANK": str(host),
-            "NCCL_HOSTID": f"host{host}",
-            "NCCL_SOCKET_IFNAME": "=" + ",".join(nics),
-            "GLOO_SOCKET_IFNAME": "mgmt0",
-            "THESEUS_RECORD_DIR": str(state / "records"),
-            "THESEUS_STATE_DIR": str(state),
-        }
+        return environment_of(self.release, state, host, self.bed.shape.interfaces(), flops, self._verbs) | self._site
 
     def steps(self, program: Program) -> list[Step]:
         """Returns those that have been heard of."""

@@ -49,7 +49,7 @@ class AgentOptions:
     controller: the controller's address
     scan: seconds between scans for jobs and their flows
     fallback: seconds without a controller after which marks are removed
-    window: the window of R; None for the job's whole life
+    window: the window of R, as of `Progress`
     tell: whether processes on Theseus receive their levels and mark their own connections
     peers: the port that all agents use for each other; None disables marking of RDMA queue pairs
     """
@@ -242,11 +242,20 @@ class Agent:
     def _step(self, pid: int, step: int, seconds: float) -> None:
         """Records a step that a process reports, which takes precedence over its log.
 
-        The first rank to report it counts.
+        The first rank to report it counts. Step 0 withdraws the reports, as when the optimizer enters a CUDA graph.
         """
         job = self._job_of.get(pid)
         if job is None:  # the next scan finds the process's job
-            self._early_steps.setdefault(pid, (step, seconds))
+            if step == 0:
+                self._early_steps.pop(pid, None)
+            else:
+                self._early_steps.setdefault(pid, (step, seconds))
+            return
+        if step == 0:
+            if job in self._stepping:
+                self._stepping.discard(job)
+                self._steps.pop(job, None)
+                self.jobs.iteration(job, DISCARD, seconds)
             return
         if job not in self._stepping:
             self._stepping.add(job)
@@ -283,7 +292,7 @@ class Agent:
             if isinstance(message, Ask):
                 self._say(channel, message.round)
             elif isinstance(message, Levels):
-                if self.jobs.levels(message):
+                if self.jobs.levels(message, self._heard):
                     channel.send(_told(self._enforce()))
             else:
                 raise Refused("unexpected message from the controller")

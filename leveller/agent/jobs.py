@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import islice
 
-from leveller.core.ideal import IdealTime
 from leveller.core.marking import Marking
 from leveller.core.model import FiveTuple
 from leveller.core.owners import Claim
 from leveller.core.pace import DISCARD, Pace
 from leveller.core.rate import Progress
-from leveller.wire import LONGEST, LONGEST_REASON, MOST_FLOWS, MOST_SECONDS, FlowReport, JobReport, Levels, Report
+from leveller.wire import LONGEST, LONGEST_REASON, MOST_FLOWS, FlowReport, JobReport, Levels, Report
 
 __all__ = ["AgentJobs", "JobFacts", "fair_limit"]
 
-#: The number of iteration times needed for an ideal time.
-_ENOUGH = 2
 #: The bytes of a report that flows may use, and the size of a flow without its addresses and links.
 _FLOWS_BYTES = LONGEST * 3 // 4
 _FLOW_BYTES = 24
@@ -48,17 +45,16 @@ class JobFacts:
 class _Job:
     facts: JobFacts
     progress: Progress
-    measuring: IdealTime = field(default_factory=IdealTime)
     profiled: bool = False
-    measured: int = 0
+    rivals: int = 0
     pace: Pace | None = None
 
 
 class AgentJobs:
     """The jobs of one host.
 
-    R counts from the first iteration seen. The ideal time is measured while the controller lets the job run alone at
-    the top, and kept afterwards; one from the jobs file holds until then.
+    R counts from the first iteration seen. The ideal time is measured while the controller says that the job is first;
+    one from the jobs file holds until then. See `Progress` for `window`.
     """
 
     def __init__(
@@ -99,11 +95,7 @@ class AgentJobs:
         if known.pace is None:
             _begin(known, step, time)
         elif trained := known.pace.advance(step, time):
-            known.progress.record(known.progress.completed + trained, time)
-        else:
-            return
-        if known.profiled:
-            known.measuring.record(known.progress.completed, time)
+            known.progress.record(trained, time)
 
     def flows(self, now: Mapping[str, Mapping[FiveTuple, tuple[str, ...]]]) -> bool:
         """Replaces the jobs' flows and paths. Returns whether any were added or removed."""
@@ -133,7 +125,7 @@ class AgentJobs:
             del self._earlier[old]
         return Report(self._number, round, jobs)
 
-    def levels(self, levels: Levels) -> bool:
+    def levels(self, levels: Levels, now: float) -> bool:
         """Applies the controller's levels. Returns whether they match one of our reports."""
         self._alone_since = None
         flows = self._earlier.get(levels.number)
@@ -147,7 +139,7 @@ class AgentJobs:
             for flow, level in zip(flows, levels.levels, strict=True)
             if flow in alive
         }
-        self._profile(levels.profiling)
+        self._take_standing(levels, now)
         return True
 
     def alone(self, now: float) -> bool:
@@ -157,6 +149,8 @@ class AgentJobs:
         """
         if self._alone_since is None:
             self._alone_since = now
+            for job in self._jobs.values():
+                job.progress.set_first(now, is_first=False)  # nobody would tell it of a new job
         if now - self._alone_since < self._fallback or not self.ranked:
             return False
         self.ranked = {}
@@ -165,20 +159,17 @@ class AgentJobs:
     def _job(self, name: str) -> _Job:
         if name not in self._jobs:
             facts = self._facts.get(name, JobFacts())
-            self._jobs[name] = _Job(facts, Progress(0.0, facts.ideal, self._window))
+            self._jobs[name] = _Job(facts, Progress(facts.ideal, self._window))
         return self._jobs[name]
 
-    def _profile(self, profiling: Iterable[str]) -> None:
-        now = set(profiling)
+    def _take_standing(self, levels: Levels, now: float) -> None:
+        profiled, first = set(levels.profiling), set(levels.profiling if levels.first is None else levels.first)
         for name, job in self._jobs.items():
-            if name in now and not job.profiled:
-                job.profiled = True
-                job.measuring.restart()
-            elif name not in now and job.profiled:
-                job.profiled = False
-                if job.measuring.iterations >= _ENOUGH:
-                    job.progress.ideal = job.measuring.value
-                    job.measured = job.measuring.iterations
+            job.profiled = name in profiled
+            job.progress.set_first(now, is_first=name in first)
+            if (rivals := levels.rivals.get(name, 0)) > job.rivals:
+                job.progress.meet_new_job()
+            job.rivals = rivals
 
     def _report_of(self, name: str, now: float) -> JobReport:
         job, facts = self._jobs[name], self._jobs[name].facts
@@ -187,14 +178,13 @@ class AgentJobs:
             for flow, path in self._flows[name].items()
         ]
         claim, problem = self._about.get(name, (Claim(name, ""), ""))
-        rate = job.progress.rate(now) if self._window is not None and job.pace is not None else None
         return JobReport(
             name,
             completed=job.progress.completed,
             elapsed=max(0.0, now - job.progress.started) if job.pace is not None else 0.0,
-            ideal=job.progress.ideal,
-            measured=job.measured,
-            rate=None if rate is None else min(rate, MOST_SECONDS),
+            ideal=job.progress.ideal.value,
+            measured=job.progress.ideal.measured,
+            rate=job.progress.rate(now),
             weight=facts.weight,
             gpus=facts.gpus,
             compute=facts.compute,
@@ -203,13 +193,14 @@ class AgentJobs:
             user=claim.user,
             claimed=claim.name if claim.name != name else None,
             problem=problem[:LONGEST_REASON],
+            due=job.progress.ideal.is_due,
+            overdue=job.progress.is_overdue(now),
         )
 
 
 def _begin(job: _Job, step: int, time: float) -> None:
     job.pace = Pace(step, time)
-    job.progress.begin_at(0, time)
-    job.measuring.restart()
+    job.progress.begin(time)
 
 
 def _fitting(jobs: Mapping[str, Mapping[FiveTuple, tuple[str, ...]]]) -> dict[str, dict[FiveTuple, tuple[str, ...]]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import resource
 import socket
 from pathlib import Path
@@ -27,8 +28,9 @@ def agent(
     topology: Annotated[Path | None, typer.Option(help="Paths between networks (TOML).", metavar="FILE")] = None,
     probe: Annotated[bool, typer.Option(help="Probe the paths that no topology file gives.")] = True,
     window: Annotated[
-        float, typer.Option(help="Window of the progress rate R in seconds; 0: the job's whole life.", min=0.0)
-    ] = 0.0,
+        float | None,
+        typer.Option(help="Window of the progress rate in seconds; 0: the job's life; default: 15 steps.", min=0.0),
+    ] = None,
     scan: Annotated[float, typer.Option(help="Seconds between scans for jobs and flows.", min=0.05)] = 0.5,
     fallback: Annotated[
         float, typer.Option(help="Seconds without a controller after which marks are removed.", min=0.0)
@@ -51,7 +53,7 @@ def agent(
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     # Agents listen for each other on the port after the controller's, which all of them know.
     peers = where[1] % 65535 + 1 if mark else None
-    options = AgentOptions(name, where, scan, fallback, window or None, tell=mark, peers=peers)
+    options = AgentOptions(name, where, scan, fallback, math.inf if window == 0 else window, tell=mark, peers=peers)
     key, config = read_secret(secret), read_config(jobs)
     paths = TopologyFile(topology) if topology is not None else ProbedPaths() if probe else None
     enforcer = best_enforcer() if mark else Refusing("the agent was started with --no-mark")

@@ -22,13 +22,20 @@ def controller(
     listen: Annotated[str, typer.Option(help="Where to listen.", metavar="HOST:PORT")] = f"0.0.0.0:{PORT}",
     policy: Annotated[str, typer.Option(help=f"One of {', '.join(POLICIES)}.")] = POLICIES[0],
     levels: Annotated[int, typer.Option(help="Number of priority levels that the network supports.", min=1, max=6)] = 6,
-    period: Annotated[float, typer.Option(help="Seconds between rankings (tau).", min=0.0)] = 10.0,
-    ask_every: Annotated[float, typer.Option(help="Seconds between polls of the agents.", min=0.05, max=10.0)] = 1.0,
+    period: Annotated[
+        float | None, typer.Option(help="Seconds between rankings (tau); default: the shortest job's step.", min=0.0)
+    ] = None,
+    ask_every: Annotated[
+        float | None,
+        typer.Option(help="Seconds between polls of the agents; default: 0.1 to 1, by the steps.", min=0.05, max=10.0),
+    ] = None,
     profile: Annotated[
         bool, typer.Option(help="Briefly give new jobs the top level, to measure their ideal iteration time.")
     ] = True,
     profile_iterations: Annotated[int, typer.Option(help="Iterations of a profile.", min=2)] = 5,
-    profile_interval: Annotated[float, typer.Option(help="Mean seconds between two profiles of a job.", min=1.0)] = 600,
+    profile_interval: Annotated[
+        float, typer.Option(help="Most seconds between a job's profiles, on average.", min=1.0)
+    ] = 600,
     metrics_port: Annotated[int, typer.Option(help="Port for Prometheus metrics; 0: none.", min=0, max=65535)] = 0,
     metrics_address: Annotated[
         str, typer.Option(help="Address for Prometheus metrics; 0.0.0.0 exposes them to other hosts.", metavar="HOST")
@@ -58,7 +65,8 @@ def controller(
 
     async def work() -> None:
         port = await server.listen(*address_of(listen))
-        say(f"listening at port {port}; policy {policy}, {levels} levels, tau {period:g} s")
+        tau = "follows the jobs' steps" if period is None else f"{period:g} s"
+        say(f"listening at port {port}; policy {policy}, {levels} levels, tau {tau}")
         if metrics_port:
             from leveller.controller.metrics import publish
 

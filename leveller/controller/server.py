@@ -15,6 +15,10 @@ __all__ = ["ControllerServer"]
 #: How long a round waits for agents. A late agent's previous report is used.
 _ROUND_TIMEOUT = 0.1
 _SHORTEST_ROUND = 0.02
+#: By default, polls are this share of the shortest step apart, within bounds in seconds.
+_SHARE_OF_STEP, _SHORTEST_POLL, _LONGEST_POLL = 0.25, 0.1, 1.0
+#: A large cluster's rounds are slow, and must leave the controller time for its connections.
+_IDLE_PER_ROUND = 4
 #: For a hello or a query. A command that watches connects anew for each query.
 _REQUEST_SECONDS = 30.0
 
@@ -30,10 +34,10 @@ async def _receive_request(channel: Channel) -> Message:
 class ControllerServer:
     """Polls all agents every `period` seconds, or at once when flows change, and pushes changed levels.
 
-    The policy itself may rank more rarely (leveller.core.lazy).
+    With None, the period follows the jobs' steps. The policy itself may rank more rarely (leveller.core.lazy).
     """
 
-    def __init__(self, state: ControllerState, secret: bytes, period: float = 1.0) -> None:
+    def __init__(self, state: ControllerState, secret: bytes, period: float | None = None) -> None:
         self.state = state
         self._secret = secret
         self._period = period
@@ -55,13 +59,17 @@ class ControllerServer:
         while True:
             await self.round()
             # Before Python 3.12, wait_for() swallows a cancellation that comes together with the event.
-            timer = asyncio.get_running_loop().call_later(self._period, self._hurry.set)
+            timer = asyncio.get_running_loop().call_later(self._pause(), self._hurry.set)
             try:
                 await self._hurry.wait()
             finally:
                 timer.cancel()
             self._hurry.clear()
             await asyncio.sleep(_SHORTEST_ROUND)
+
+    def _pause(self) -> float:
+        suited = max(_SHORTEST_POLL, _SHARE_OF_STEP * self.state.period, _IDLE_PER_ROUND * self.round_seconds)
+        return self._period or min(_LONGEST_POLL, suited)
 
     async def round(self) -> None:
         """Asks, waits for the answers, ranks, pushes."""

@@ -6,19 +6,24 @@ everything from the next reports. Until then, agents keep their levels.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import dataclasses
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from leveller.core.lazy import period_for
 from leveller.core.levels import order_of
 from leveller.core.model import ClusterView, FiveTuple, Flow, JobView, LevelPolicy, Levels
 from leveller.core.owners import Claim, JobNames
 from leveller.core.profiling import Profiler
+from leveller.core.rivals import first_jobs, has_turn, rivals_of
 from leveller.wire import FlowReport, JobReport, Marked, Report
 from leveller.wire import Levels as LevelsMessage
 
 __all__ = ["ControllerState", "Host", "flow_of"]
+
+_UNKNOWN_RATE = "its rate is not known, so it stands in the middle between its turns at the top"
 
 
 def flow_of(report: FlowReport) -> FiveTuple:
@@ -51,6 +56,7 @@ class ControllerState:
         self.rounds = 0
         self._names = JobNames()
         self._problems: dict[str, str] = {}
+        self._urgent: dict[str, str] = {}
         self._view = ClusterView(0.0, {}, [])
         self._levels = Levels(1, {})
 
@@ -58,6 +64,11 @@ class ControllerState:
     def policy(self) -> str:
         """The policy's name."""
         return self._policy.name
+
+    @property
+    def period(self) -> float:
+        """The seconds between rankings that suit the jobs."""
+        return period_for(self._view)
 
     def join(self, host: str, now: float) -> None:
         """An agent connected; it replaces an earlier connection of its host."""
@@ -100,20 +111,50 @@ class ControllerState:
             for job in host.report.jobs
             for flow in job.flows
         ]
-        profiling = self._profile(merged, flows, now)
+        rivals = rivals_of(flows)
+        profiling = self._profile(merged, rivals, now)
         jobs = {name: _view_of(report, name in profiling) for name, report in merged.items()}
         self._view = ClusterView(now, jobs, flows)
-        self._levels = self._policy.levels(self._view)
-        return self._news(sorted(profiling))
+        self._urgent = self._urgent_jobs(merged, rivals, now)
+        urgent = {name: dataclasses.replace(jobs[name], rate=0.0) for name in self._urgent}
+        self._levels = self._policy.levels(ClusterView(now, jobs | urgent, flows))
+        return self._news(profiling, self._first(rivals), rivals)
 
-    def _news(self, profiling: list[str]) -> dict[str, LevelsMessage]:
+    def _urgent_jobs(self, jobs: Mapping[str, JobReport], rivals: Mapping[str, set[str]], now: float) -> dict[str, str]:
+        """Returns the jobs that go first whatever their rates, each with the reason."""
+        urgent = {}
+        for name in rivals:
+            if self._view.jobs[name].rate is None:
+                if has_turn(name, rivals, now):
+                    urgent[name] = "its rate is not known, and it has its turn at the top"
+            elif jobs[name].overdue and self._profiler is not None:
+                urgent[name] = "its step is overdue, so it goes first until that ends or proves to be a pause"
+        return urgent
+
+    def _first(self, rivals: Mapping[str, set[str]]) -> set[str]:
+        """Returns the jobs whose steps show their ideal time. A level that no packet carries does not count."""
+        if self._profiler is None:
+            return set()
+        refused = {flow_of(each.flow) for host in self.hosts.values() for each in host.marked.some}
+        unmarked = {flow.job for flow in self._view.flows if flow.id in refused and rivals[flow.job]}
+        without_flows = self._view.jobs.keys() - rivals.keys()
+        return without_flows | (first_jobs(self._view.flows, self._levels) - unmarked)
+
+    def _news(
+        self, profiling: Collection[str], first: Collection[str], rivals: Mapping[str, set[str]]
+    ) -> dict[str, LevelsMessage]:
         news = {}
         for name, host in self.hosts.items():
             if host.report is None:
                 continue
-            levels = [self._levels.of.get(flow_of(flow), 0) for job in host.report.jobs for flow in job.flows]
-            profiled = [host.local_names[job] for job in profiling if job in host.local_names]
-            message = LevelsMessage(host.report.number, self._levels.count, levels, profiled)
+            message = LevelsMessage(
+                host.report.number,
+                self._levels.count,
+                [self._levels.of.get(flow_of(flow), 0) for job in host.report.jobs for flow in job.flows],
+                [local for job, local in host.local_names.items() if job in profiling],
+                [local for job, local in host.local_names.items() if job in first],
+                {local: len(rivals[job]) for job, local in host.local_names.items() if rivals.get(job)},
+            )
             if message != host.pushed:
                 host.pushed = news[name] = message
         return news
@@ -133,21 +174,14 @@ class ControllerState:
             for name, job in merged.items()
         }
 
-    def _profile(self, jobs: Mapping[str, JobReport], flows: list[Flow], now: float) -> frozenset[str]:
+    def _profile(self, jobs: Mapping[str, JobReport], rivals: Mapping[str, set[str]], now: float) -> frozenset[str]:
         if self._profiler is None:
             return frozenset()
-        # Only a job that reports iterations and has flows can be profiled.
+        # Only a job that reports iterations can be profiled.
         counted = {name: job.completed for name, job in jobs.items() if job.completed > 0}
         measured = {name for name, job in jobs.items() if job.ideal is not None}
-        on_link: dict[str, set[str]] = {}
-        for flow in flows:
-            for link in flow.path or ("?",):
-                on_link.setdefault(link, set()).add(flow.job)
-        meets: dict[str, set[str]] = {}
-        for sharing in on_link.values():
-            for job in sharing:
-                meets.setdefault(job, set()).update(sharing)
-        return self._profiler.update(now, counted, measured, {job: meets[job] - {job} for job in meets})
+        asking = {name for name, job in jobs.items() if job.due}
+        return self._profiler.update(now, counted, measured, rivals, asking)
 
     # --- for people
 
@@ -228,9 +262,11 @@ class ControllerState:
             return "it runs alone at the top for its ideal iteration time to be measured"
         if not met:
             return "it contends with no other job, so its level does not matter"
+        if job.id in self._urgent and self.policy == "lowest-rate-first":
+            return self._urgent[job.id]
         order = order_of(self._view)
         ahead = len(met.intersection(order[: order.index(job.id)]))
-        own = "its rate is not known, so it stands in the middle" if job.rate is None else f"its rate is {job.rate:.3f}"
+        own = _UNKNOWN_RATE if job.rate is None else f"its rate is {job.rate:.3f}"
         if self.policy != "lowest-rate-first":
             return f"{own}; the policy is {self.policy}"
         return f"{own}; of the {len(met)} jobs that it meets {ahead} are further behind and go before it"

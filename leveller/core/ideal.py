@@ -1,53 +1,87 @@
-"""How long an iteration takes a job that is alone on the network."""
+"""How long a step takes a job that is alone on the network."""
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Collection
 from itertools import pairwise
-from statistics import median
+from statistics import median, median_low
 
-__all__ = ["IdealTime"]
+__all__ = ["CHANGE", "IdealTime", "typical"]
 
-#: An iteration that takes this multiple of the median includes other work, such as an evaluation or a checkpoint.
+#: A step that takes this multiple of the median includes other work, such as an evaluation or a checkpoint.
 _UNUSUAL = 1.8
-_MAX_KEPT = 256
+#: The estimate rests on so few steps that it follows a change within one profile.
+_SAMPLES = 5
+#: Steps below this share of the estimate disprove it, since contention only lengthens them.
+_DISPROOF = 0.9
+#: Times that differ by more than this factor disagree.
+CHANGE = 1.15
+#: The bounds of the steps between two measurements.
+_LEAST_GAP, _MOST_GAP = 8, 30
+
+
+def typical(durations: Collection[float]) -> float:
+    """Returns the usual length of consecutive steps, without those that include other work."""
+    limit = _UNUSUAL * median_low(durations)
+    kept = [each for each in durations if each <= limit]
+    # Average neighbouring steps, whose lengths may alternate when one's last packets overlap the next one's
+    # computation.
+    return median((one + other) / 2 for one, other in pairwise(kept)) if len(kept) > 1 else kept[0]
 
 
 class IdealTime:
-    """The typical iteration time, excluding the first (warm-up) iteration and outliers.
+    """The typical time of the last steps that no other job could delay.
 
-    Feed it while the job runs without contention.
+    value: in seconds; `given` until it is measured
+    measured: the number of such steps so far
     """
 
-    def __init__(self) -> None:
-        self._last: tuple[int, float] | None = None
-        self._durations: list[float] = []
-
-    def restart(self) -> None:
-        """Discards all measurements."""
-        self._last = None
-        self._durations.clear()
-
-    def record(self, step: int, now: float) -> None:
-        """Takes note that iteration `step` is complete at `now`, in seconds. Steps that go back begin a new stretch."""
-        if self._last is not None and step > self._last[0] and now > self._last[1]:
-            steps = step - self._last[0]
-            self._durations += [(now - self._last[1]) / steps] * min(steps, _MAX_KEPT)
-            del self._durations[:-_MAX_KEPT]
-        if self._last is None or step != self._last[0]:
-            self._last = (step, now)
+    def __init__(self, given: float | None = None) -> None:
+        self.value = given
+        self.measured = 0
+        self._samples: deque[float] = deque(maxlen=_SAMPLES)
+        self._latest: deque[float] = deque(maxlen=_SAMPLES)
+        self._anchor = 0.0  # the estimate at its last change
+        self._unchanged = self._age = 0  # the steps since then, and since the last sample
 
     @property
-    def iterations(self) -> int:
-        """How many durations are known."""
-        return len(self._durations)
+    def is_due(self) -> bool:
+        """Whether the job should be first. One step confirms an estimate, and one that disagrees calls for more.
 
-    @property
-    def value(self) -> float | None:
-        """Seconds of an iteration; None as long as there is none."""
-        if not self._durations:
-            return None
-        usual = _UNUSUAL * median(self._durations)
-        kept = [each for each in self._durations if each <= usual]
-        # Average neighbouring iterations, whose lengths may alternate when one's last packets overlap the next one's
-        # computation.
-        return median((one + other) / 2 for one, other in pairwise(kept)) if len(kept) > 1 else kept[0]
+        A young estimate is checked sooner, because its measurement may have been disturbed.
+        """
+        if not self._samples or self.value is None:
+            return True
+        if self._age == 0:
+            return len(self._samples) < 3 or not _agree(self._samples[-1], self.value)
+        return self._age >= min(_MOST_GAP, max(_LEAST_GAP, self._unchanged // 2))
+
+    def record(self, seconds: float, steps: int, *, is_unhindered: bool) -> None:
+        """Records that `steps` took `seconds` together."""
+        self._latest.append(seconds / steps)
+        self._unchanged += 1
+        if is_unhindered:
+            self._samples.append(seconds / steps)
+            self.measured += steps
+            self._age = 0
+            if len(self._samples) > 1 or steps > 1:
+                self._set(typical(self._samples))
+            return
+        self._age += 1
+        if self._anchor and (bound := typical(self._latest)) < _DISPROOF * (self.value or 0.0):
+            self._set(bound)
+            self.doubt()
+
+    def doubt(self) -> None:
+        """Discards the measurements, since the job has changed. The value holds until the next ones."""
+        self._samples.clear()
+
+    def _set(self, value: float) -> None:
+        self.value = value
+        if not _agree(value, self._anchor):
+            self._anchor, self._unchanged = value, 0
+
+
+def _agree(one: float, other: float) -> bool:
+    return max(one, other) <= CHANGE * min(one, other)

@@ -4,18 +4,28 @@ from __future__ import annotations
 
 from leveller.core.model import ClusterView, LevelPolicy, Levels
 
-__all__ = ["Lazy"]
+__all__ = ["Lazy", "period_for"]
+
+#: The default period, in seconds, while no job has an ideal time.
+_UNKNOWN_PERIOD = 1.0
+
+
+def period_for(view: ClusterView) -> float:
+    """Returns the default seconds between rankings: the shortest step of the jobs with flows."""
+    sending = {flow.job for flow in view.flows}
+    ideals = [job.ideal for job in view.jobs.values() if job.id in sending and job.ideal is not None]
+    return min(ideals, default=_UNKNOWN_PERIOD)
 
 
 class Lazy:
     """Asks `policy` once in `period` seconds, and keeps its levels in between. A job loses at most a period by that
-    (Corollary 1).
+    (Corollary 1). With None, the period follows the jobs' steps.
 
-    A change in the set of flows or profiled jobs triggers an immediate ranking, because new flows have no level yet.
+    A change in the set of flows, of profiled jobs or of jobs at a rate of 0 triggers an immediate ranking.
     """
 
-    def __init__(self, policy: LevelPolicy, period: float) -> None:
-        if not period >= 0:
+    def __init__(self, policy: LevelPolicy, period: float | None) -> None:
+        if period is not None and not period >= 0:
             raise ValueError(f"the period must not be negative: {period:g}")
         self._policy = policy
         self._period = period
@@ -33,8 +43,10 @@ class Lazy:
         seen = (
             frozenset((flow.id, flow.path) for flow in view.flows),
             frozenset(job.id for job in view.jobs.values() if job.profiling),
+            frozenset(job.id for job in view.jobs.values() if job.rate == 0),
         )
-        if self._asked is None or view.now >= self._asked + self._period or seen != self._seen:
+        period = period_for(view) if self._period is None else self._period
+        if self._asked is None or view.now >= self._asked + period or seen != self._seen:
             self._levels = self._policy.levels(view)
             self._asked, self._seen = view.now, seen
         return self._levels

@@ -18,7 +18,7 @@ def order_of(view: ClusterView) -> list[str]:
     """Returns the jobs that have flows, in order of priority.
 
     Profiled jobs come first. The others are ordered by rate divided by weight, and then by name. A job with an unknown
-    rate goes in the middle, so it is not starved and gains nothing by hiding its progress.
+    rate goes in the middle, so it gains nothing by hiding its progress.
     """
     jobs = [view.jobs.get(name) or JobView(name) for name in {flow.job for flow in view.flows}]
     known = [job.rate / job.weight for job in jobs if job.rate is not None]

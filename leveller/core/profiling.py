@@ -12,17 +12,19 @@ __all__ = ["Profiler"]
 @dataclass
 class _Job:
     due: float
-    since: float | None = None  # when its current profile began
-    iterations: int = 0
+    since: float | None = None  # during a profile: its start, or the last progress
+    iterations: int = 0  # at the start of a profile, and afterwards at its end
+    advances: int = 0
+    has_asked: bool = False
     completed: int = 0
 
 
 class Profiler:
     """Gives one of any contending jobs the top level at a time, for `iterations` of its iterations.
 
-    A new job is due at once, and then after a random time between 0.5 and 1.5 times `interval` seconds. The randomness
-    keeps jobs with equal periods from always colliding at the same point. A job that completes no iteration for `limit`
-    seconds loses its turn and stays due.
+    A new job is due at once, and then when it asks, or after a random time between 0.5 and 1.5 times `interval`
+    seconds. The randomness keeps jobs with equal periods from always colliding at the same point. A job that completes
+    no iteration for `limit` seconds loses its turn and stays due.
     """
 
     def __init__(
@@ -42,34 +44,45 @@ class Profiler:
         return frozenset(name for name, job in self._jobs.items() if job.since is not None)
 
     def update(
-        self, now: float, completed: Mapping[str, int], measured: Collection[str], meets: Mapping[str, Collection[str]]
+        self,
+        now: float,
+        completed: Mapping[str, int],
+        measured: Collection[str],
+        meets: Mapping[str, Collection[str]],
+        asking: Collection[str] = (),
     ) -> frozenset[str]:
         """Returns the jobs that are profiled from now on.
 
         completed: iterations of each job there is
         measured: jobs whose ideal time is known already, which makes a new one due later, not at once
         meets: jobs that share a link with one
+        asking: jobs that ask for a profile, which ends early when they no longer do
         """
         # A job whose count decreased has restarted, so the earlier measurement was not of its training.
         self._jobs = {name: job for name, job in self._jobs.items() if completed.get(name, -1) >= job.completed}
         for name in sorted(completed.keys() - self._jobs.keys()):
             self._jobs[name] = _Job(due=self._next(now) if name in measured else now)
         for name, job in self._jobs.items():
+            if job.since is not None:
+                self._end_if_over(job, now, completed[name], is_content=job.has_asked and name not in asking)
+            elif name in asking and completed[name] >= job.iterations + self._iterations:
+                job.due = min(job.due, now)
             job.completed = completed[name]
-            self._end_if_over(name, job, now, completed[name])
         for name, job in sorted(self._jobs.items(), key=lambda item: (item[1].due, item[0])):
             if job.since is None and job.due <= now and not self.profiling & set(meets.get(name, ())):
-                job.since, job.iterations = now, completed[name]
+                job.since, job.iterations, job.advances, job.has_asked = now, completed[name], 0, name in asking
         return self.profiling
 
-    def _end_if_over(self, name: str, job: _Job, now: float, completed: int) -> None:
-        if job.since is None:
-            return
-        if completed - job.iterations >= self._iterations:
-            job.since, job.due = None, self._next(now)
+    def _end_if_over(self, job: _Job, now: float, completed: int, *, is_content: bool) -> None:
+        assert job.since is not None
+        if completed > job.completed:
+            job.since, job.advances = now, job.advances + 1
+        # The first stride began before the profile, and a log with a line every 100 iterations has long strides.
+        if is_content or (completed - job.iterations >= self._iterations and job.advances >= 2):
+            job.since, job.iterations, job.due = None, completed, self._next(now)
         elif now - job.since >= self._limit:
             # It goes to the end of the queue: others may be waiting for the same links.
-            job.since, job.due = None, now + self._limit * self._random.uniform(0.5, 1.5)
+            job.since, job.iterations, job.due = None, completed, now + self._limit * self._random.uniform(0.5, 1.5)
 
     def _next(self, now: float) -> float:
         return now + self._interval * self._random.uniform(0.5, 1.5)

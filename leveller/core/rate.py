@@ -3,77 +3,132 @@
 from __future__ import annotations
 
 from collections import deque
+from statistics import median
+
+from leveller.core.ideal import CHANGE, IdealTime
 
 __all__ = ["Progress"]
 
+#: The default window of R, in the job's own steps, and its least length in seconds.
+_WINDOW_STEPS, _LEAST_WINDOW = 15, 15.0
+#: What R keeps of its past when another job arrives, in steps.
+_KEPT_STEPS = 2
+#: A step that has been first for this many ideal times is doing other work.
+_PAUSE = 1.25
+#: A step is overdue at this multiple of the longest usual one.
+_OVERDUE = 1.25
+_FEWEST_USUAL, _MOST_USUAL = 5, 20
+
 
 class Progress:
-    """R of one job: iterations completed, over the iterations that it would have completed alone.
+    """R of one job: the time that its steps would have taken alone, over the time that they took.
 
-    started: when the job began, in seconds; `ideal`: seconds of an iteration alone, None until it is measured, and may
-    be set later. `window`: R of the last so many seconds instead of the whole life; it forgets old unfairness, and so
-    recovers faster.
+    While the job is *first*, above all jobs that it meets, nobody delays it. Its steps then show the ideal time, and
+    whatever else it does, such as an evaluation or a checkpoint, is its own time and no loss. A longer ideal time does not
+    change the past. A much shorter one does, because the old one may have been measured during a disturbance.
+
+    ideal: holds until one is measured
+    window: R forgets with this time constant, in seconds; None: one that follows the steps; infinite: never
     """
 
-    def __init__(self, started: float, ideal: float | None = None, window: float | None = None) -> None:
+    def __init__(self, ideal: float | None = None, window: float | None = None) -> None:
         if window is not None and not window > 0:
             raise ValueError(f"the window must be longer than 0 seconds, not {window:g}")
-        self.started = started
-        self.ideal = ideal
-        self.window = window
-        self._completed = 0
-        self._step: int | None = None
-        self._history: deque[tuple[float, int]] = deque([(started, 0)])
+        self.ideal = IdealTime(ideal)
+        self.started = 0.0
+        self.completed = 0
+        self._window = window
+        self._usual: deque[float] = deque(maxlen=_MOST_USUAL)
+        self._end, self._stride, self._paused = 0.0, 1, False  # of the last step
+        self._first_since: float | None = None
+        self._first_before = 0.0  # seconds of the current step, before `_first_since`
+        self._own = self._spent = 0.0
+        # The steps that other jobs may have delayed are credited apart, at the ideal time: this many, at this mean.
+        self._hindered = self._price = 0.0
 
-    @property
-    def completed(self) -> int:
-        """Iterations completed, those done again after a restart from a checkpoint included."""
-        return self._completed
+    def begin(self, now: float) -> None:
+        """Starts counting at the end of a step."""
+        self.started = self._end = now
+        self.completed = 0
+        self._own = self._spent = self._hindered = self._first_before = 0.0
 
-    def record(self, step: int, now: float) -> None:
-        """Takes note that iteration number `step` (counted from 1) is complete at `now`.
+    def set_first(self, now: float, *, is_first: bool) -> None:
+        """Records whether the job is first from `now` on."""
+        if is_first and self._first_since is None:
+            self._first_since = now
+        elif not is_first and self._first_since is not None:
+            self._first_before, self._first_since = self._time_first(now), None
 
-        The first number seen counts as that many only if the job began with us: it is what `completed` starts from. A
-        number below the last one means a restart from a checkpoint: what is done again counts, as the network carries
-        it again.
-        """
-        if step < 0:
-            raise ValueError(f"iterations count up from 0, not from {step}")
-        if self._step is None:
-            self._completed += step
-        elif step >= self._step:
-            self._completed += step - self._step
-        self._step = step
-        self._history.append((now, self._completed))
-        self._forget(now)
+    def meet_new_job(self) -> None:
+        """Forgets most of the past: a job that was alone would otherwise yield to the new one for a whole window."""
+        if self._window is None and self._usual and self._spent > (kept := _KEPT_STEPS * median(self._usual)):
+            self._scale(kept / self._spent)
 
-    def begin_at(self, step: int, now: float) -> None:
-        """Records that the job was first seen at iteration `step` at `now`. Earlier iterations do not count."""
-        self.started = now
-        self._step = step
-        self._completed = 0
-        self._history = deque([(now, 0)])
+    def record(self, steps: int, now: float) -> None:
+        """Records that `steps` more are complete at `now`."""
+        self.completed += steps
+        if (seconds := now - self._end) > 0:
+            self._scale(1 / (1 + seconds / self._time_constant()))
+            self._account(seconds, steps, now)
+            self._end, self._stride, self._first_before = now, steps, 0.0
+        else:  # lines of a log that were read together
+            self._add_hindered(steps)
+        if (ideal := self.ideal.value) is not None and not 0 < self._price <= CHANGE * ideal:
+            self._price = ideal
 
     def rate(self, now: float) -> float | None:
-        """Returns R at `now`; None while no iteration is complete or the ideal time is not known.
+        """Returns R at the end of the last step, or less if the current one is late. None while it is unknown.
 
-        R is evaluated at the end of the last iteration, or lower if the current one is already overdue. Counting whole
-        iterations at an arbitrary moment would lose up to one, which hurts young and slow jobs most.
+        Counting whole steps at an arbitrary moment would lose up to one, which hurts young and slow jobs most.
         """
-        self._forget(now)
-        since, before = (self.started, 0) if self.window is None else self._history[0]
-        last, completed = self._history[-1]
-        done = completed - before
-        if self.ideal is None or completed == 0 or now <= since:
+        if self.ideal.value is None or self._spent == 0:
             return None
-        at_least = (done + 1) * self.ideal / (now - since)
-        return min(done * self.ideal / (last - since), at_least) if last > since else at_least if self.window else None
+        credit = self._own + self._hindered * self._price
+        rate = min(1.0, credit / self._spent)
+        if self._is_pause(now, self._stride):
+            return rate
+        return min(rate, (credit + self._stride * self.ideal.value) / (self._spent + max(0.0, now - self._end)))
 
-    def _forget(self, now: float) -> None:
-        """Keeps one entry at or before the window's start, from which it is measured."""
-        if self.window is None:
-            while len(self._history) > 1:
-                self._history.popleft()
-            return
-        while len(self._history) > 1 and self._history[1][0] <= now - self.window:
-            self._history.popleft()
+    def is_overdue(self, now: float) -> bool:
+        """Whether the job starves or pauses, and only being first for a while can tell which."""
+        if self.ideal.value is None or len(self._usual) < _FEWEST_USUAL or self._is_pause(now, self._stride):
+            return False
+        longest = sorted(self._usual)[-2]  # one may have been a pause that went unnoticed
+        return now - self._end > _OVERDUE * self._stride * longest
+
+    def _account(self, seconds: float, steps: int, now: float) -> None:
+        is_unhindered = self._first_since is not None and self._first_since <= self._end
+        is_pause = self._is_pause(now, steps)
+        self._spent += seconds
+        if is_unhindered:
+            self._own += seconds
+        elif is_pause:
+            usual_loss = max(0.0, median(self._usual or [0.0]) - (self.ideal.value or 0.0))
+            self._own += max(self._time_first(now), seconds - steps * usual_loss)
+        else:
+            self._add_hindered(steps)
+        if not is_pause or self._paused:  # pauses in a row are longer steps
+            self._usual.append(seconds / steps)
+        self.ideal.record(seconds, steps, is_unhindered=is_unhindered)
+        if is_pause and self._paused and not is_unhindered:
+            self.ideal.doubt()
+        self._paused = is_pause
+
+    def _add_hindered(self, steps: int) -> None:
+        self._hindered += steps
+        self._price += ((self.ideal.value or 0.0) - self._price) * steps / self._hindered
+
+    def _time_first(self, now: float) -> float:
+        since = now if self._first_since is None else max(self._first_since, self._end)
+        return self._first_before + max(0.0, now - since)
+
+    def _is_pause(self, now: float, steps: int) -> bool:
+        return self.ideal.value is not None and self._time_first(now) > _PAUSE * steps * self.ideal.value
+
+    def _time_constant(self) -> float:
+        return self._window or max(_LEAST_WINDOW, _WINDOW_STEPS * median(self._usual or [0.0]))
+
+    def _scale(self, factor: float) -> None:
+        self._own *= factor
+        self._spent *= factor
+        self._hindered *= factor

@@ -6,7 +6,7 @@ u32 length and bytes.
     HELLO       1  ->  u32 version, u32 pid, text job, u32 rank, u32 ranks, text host
     LEVEL       2  <-  u32 level of the job, 0 the lowest, u32 levels
     CONNECTIONS 3  ->  u32 count, for each: source and destination (16 bytes, IPv4 mapped into IPv6), u16 their ports
-    STEP        4  ->  u64 iterations completed, u64 nanoseconds (CLOCK_MONOTONIC)
+    STEP        4  ->  u64 iterations completed (0: they can no longer be counted), u64 nanoseconds (CLOCK_MONOTONIC)
     RDMA_PATHS  5  ->  u32 classes in the site's table, u32 count, for each: the gids of the own port and the peer's
 
 Another greeting, and what follows it, is that of a process whose RDMA queue pairs can be marked: see pairs.py.

@@ -61,6 +61,18 @@ def test_a_job_goes_on_writing_to_the_log_that_was_moved_away(agent: Agent, tmp_
     assert completed(agent) == -1
 
 
+def test_a_job_that_withdraws_its_steps_is_counted_by_its_log(agent: Agent, tmp_path: Path) -> None:
+    """As after the warm-up of a CUDA graph that holds the optimizer."""
+    with started(tmp_path / "log") as process:
+        agent.look()
+        for step in (1, 2, 3, 0):
+            agent._step(process.pid, step, 0.0)
+        assert completed(agent) == 0
+        log(tmp_path / "log", 4, 5, 6)
+        assert completed(agent) == 2
+        process.kill()
+
+
 def test_a_job_that_starts_anew_says_its_steps_from_the_first_on(agent: Agent, tmp_path: Path) -> None:
     """They count, though its last run had come further."""
     with started(tmp_path / "log") as process:

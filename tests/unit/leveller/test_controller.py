@@ -51,10 +51,10 @@ class TestState:
         for host, report in (("h1", report_of(5, a=(3, 10, ONE))), ("h2", report_of(9, b=(6, 10, OTHER)))):
             state.join(host, 0)
             assert state.report(host, report, 0)
-        assert state.rank(1) == {"h1": Levels(5, 3, [2]), "h2": Levels(9, 3, [1])}
+        assert state.rank(1) == {"h1": Levels(5, 3, [2], [], [], {"a": 1}), "h2": Levels(9, 3, [1], [], [], {"b": 1})}
         assert state.rank(2) == {}
         assert not state.report("h1", report_of(6, a=(8, 10, ONE)), 3)
-        assert state.rank(3) == {"h1": Levels(6, 3, [0])}
+        assert state.rank(3) == {"h1": Levels(6, 3, [0], [], [], {"a": 1})}
 
     def test_a_job_is_what_its_hosts_say_together(self) -> None:
         """The host that counted most has its rate; an ideal time may come from another."""
@@ -75,7 +75,7 @@ class TestState:
             state.report(host, report, 0)
         state.rank(0)
         state.gone("h1")
-        assert state.rank(1) == {}
+        assert state.rank(1) == {"h2": Levels(1, 3, [1], [], [], {})}
         assert [job["job"] for job in state.status(1)["jobs"]] == ["b"]  # type: ignore[attr-defined]
 
     def test_a_new_job_runs_alone_at_the_top(self) -> None:
@@ -83,14 +83,23 @@ class TestState:
         state = ControllerState(LowestRateFirst(3), Profiler(iterations=2, interval=1000.0))
         state.join("h", 0)
         said = []
-        for now, (first, second) in enumerate([(0, 0), (1, 1), (3, 1), (4, 3)]):
+        for now, (first, second) in enumerate([(0, 0), (1, 1), (2, 1), (3, 1), (3, 2), (4, 3)]):
             jobs = [
                 JobReport("a", first, 1.0 + now, flows=[FlowReport(*ONE, ("link",))]),
                 JobReport("b", second, 1.0 + now, flows=[FlowReport(*OTHER, ("link",))]),
             ]
             state.report("h", Report(now, 1, jobs), now)
             said.append(state.rank(now)["h"].profiling)
-        assert said == [[], ["a"], ["b"], []]
+        assert said == [[], ["a"], ["a"], ["b"], ["b"], []]
+
+    def test_a_job_whose_marks_are_refused_is_not_first(self) -> None:
+        """Its steps would not show its ideal time."""
+        state = ControllerState(LowestRateFirst(3), Profiler())
+        state.join("h", 0)
+        state.report("h", report_of(1, a=(3, 10, ONE), b=(6, 10, OTHER)), 0)
+        assert state.rank(0)["h"].first == ["a"]
+        state.marked("h", Marked(1, 1, [Refusal(FlowReport(*ONE), 40, None, "no nftables")]))
+        assert state.rank(1)["h"].first == []
 
     def test_explains(self) -> None:
         """Rate, whom it meets, and what was refused."""
@@ -130,10 +139,10 @@ class TestAgentJobs:
         jobs = self.jobs()
         jobs.flows({"a": {ONE: ()}, "b": {OTHER: ()}})
         number = jobs.report(1, 0.0).number
-        assert jobs.levels(Levels(number, 3, [2, 0]))
+        assert jobs.levels(Levels(number, 3, [2, 0]), 0.0)
         assert jobs.marks == {ONE: 40, OTHER: 0}
-        assert not jobs.levels(Levels(number + 1, 3, [0, 0]))
-        assert not jobs.levels(Levels(number, 3, [0]))
+        assert not jobs.levels(Levels(number + 1, 3, [0, 0]), 0.0)
+        assert not jobs.levels(Levels(number, 3, [0]), 0.0)
         assert jobs.marks == {ONE: 40, OTHER: 0}
 
     def test_a_flow_that_is_gone_loses_its_mark(self) -> None:
@@ -142,17 +151,17 @@ class TestAgentJobs:
         jobs.flows({"a": {ONE: (), OTHER: ()}})
         number = jobs.report(1, 0.0).number
         jobs.flows({"a": {ONE: ()}})
-        jobs.levels(Levels(number, 2, [1, 1]))
+        jobs.levels(Levels(number, 2, [1, 1]), 0.0)
         assert jobs.marks == {ONE: 40}
 
     def test_without_a_controller_marks_stay_for_a_while(self) -> None:
         """Then they are taken away, once; a controller that comes back starts the while anew."""
         jobs = self.jobs(fallback=10.0)
         jobs.flows({"a": {ONE: ()}})
-        jobs.levels(Levels(jobs.report(1, 0.0).number, 2, [1]))
+        jobs.levels(Levels(jobs.report(1, 0.0).number, 2, [1]), 0.0)
         assert not jobs.alone(100.0)
         assert not jobs.alone(109.0)
-        jobs.levels(Levels(jobs.report(2, 0.0).number, 2, [1]))
+        jobs.levels(Levels(jobs.report(2, 0.0).number, 2, [1]), 0.0)
         assert not jobs.alone(112.0)
         assert jobs.marks == {ONE: 40}
         assert jobs.alone(122.0)
@@ -172,9 +181,9 @@ class TestAgentJobs:
                 jobs.iteration("b", step, now)
 
         go_on(3, 4.0)
-        jobs.levels(Levels(jobs.report(1, now).number, 2, [1], ["b"]))
+        jobs.levels(Levels(jobs.report(1, now).number, 2, [1], ["b"]), now)
         go_on(5, 2.0)
-        jobs.levels(Levels(jobs.report(2, now).number, 2, [1], []))
+        jobs.levels(Levels(jobs.report(2, now).number, 2, [1], []), now)
         go_on(3, 4.0)
         assert jobs.report(3, now).jobs[0].ideal == 2.0
 
@@ -183,7 +192,7 @@ class TestAgentJobs:
         jobs = self.jobs()
         flows = [FiveTuple("tcp", "10.0.0.1", port, "10.0.0.2", 9) for port in range(1, 9)]
         jobs.flows({"a": dict.fromkeys(flows, ())})
-        jobs.levels(Levels(jobs.report(1, 0.0).number, 8, list(range(8))))
+        jobs.levels(Levels(jobs.report(1, 0.0).number, 8, list(range(8))), 0.0)
         assert [jobs.marks[flow] for flow in flows] == [0, 0, 0, 8, 16, 24, 32, 40]
 
 

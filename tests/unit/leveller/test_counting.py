@@ -112,9 +112,5 @@ def test_a_late_host_is_no_restart() -> None:
 
 def test_a_job_whose_count_begins_anew_is_profiled_anew() -> None:
     profiler = Profiler(iterations=2)
-    assert [bool(profiler.update(0.0, {"job": count}, (), {})) for count in (50, 60, 70, 1)] == [
-        True,
-        False,
-        False,
-        True,
-    ]
+    told = [bool(profiler.update(0.0, {"job": count}, (), {})) for count in (50, 60, 70, 80, 1)]
+    assert told == [True, True, False, False, True]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,103 +15,100 @@ from leveller.core.rate import Progress
 from leveller.core.slack import slackened
 
 
+def stepped(progress: Progress, durations, now: float = 0.0) -> float:
+    for each in durations:
+        now += each
+        progress.record(1, now)
+    return now
+
+
 class TestProgress:
     """R."""
 
     def test_is_iterations_over_those_alone(self) -> None:
-        """Equation 1: 6 iterations of ideally 2 s in 16 s."""
-        progress = Progress(100.0, ideal=2.0)
-        for step in range(1, 7):
-            progress.record(step, 100.0 + step * 16 / 6)
-        assert progress.rate(116.0) == pytest.approx(0.75)
+        """Equation 1: 6 iterations of ideally 2 s in 16 s. What came before the first one seen does not count."""
+        progress = Progress(2.0)
+        progress.begin(100.0)
+        assert progress.rate(stepped(progress, [16 / 6] * 6, 100.0)) == pytest.approx(0.75)
 
-    def test_cannot_be_told_at_first(self) -> None:
-        """No iteration, no ideal time, no R."""
-        progress = Progress(0.0)
+    def test_is_unknown_until_there_is_an_ideal_time(self) -> None:
+        """The steps until then are credited afterwards."""
+        progress = Progress(window=math.inf)
         assert progress.rate(5.0) is None
-        progress.record(1, 5.0)
-        assert progress.rate(5.0) is None
-        progress.ideal = 2.5
-        assert progress.rate(5.0) == pytest.approx(0.5)
-
-    def test_what_was_done_before_we_came_does_not_count(self) -> None:
-        """A job seen first at iteration 1,000 begins there."""
-        progress = Progress(0.0, ideal=1.0)
-        progress.begin_at(1000, 50.0)
-        progress.record(1005, 60.0)
-        assert progress.rate(60.0) == pytest.approx(0.5)
-
-    def test_a_restart_from_a_checkpoint_loses_nothing(self) -> None:
-        """Steps that go back are done again, and counted again."""
-        progress = Progress(0.0, ideal=1.0)
-        for step, now in ((1, 1.0), (2, 2.0), (3, 3.0), (1, 6.0), (2, 7.0)):
-            progress.record(step, now)
-        assert progress.completed == 4
+        assert progress.rate(stepped(progress, [5.0, 5.0])) is None
+        progress.set_first(10.0, is_first=True)
+        assert progress.rate(stepped(progress, [2.5, 2.5], 10.0)) == pytest.approx(10 / 15)
 
     def test_a_window_forgets(self) -> None:
-        """Of 100 starved seconds nothing is left 10 s later, where R over the whole life still shows them."""
-        whole, windowed = Progress(0.0, 1.0), Progress(0.0, 1.0, window=10.0)
-        for step in range(1, 21):
-            for each in (whole, windowed):
-                each.record(step, 100.0 + step)
-        assert windowed.rate(120.0) == pytest.approx(1.0)
-        assert whole.rate(120.0) == pytest.approx(20 / 120)
+        """Of 100 starved seconds little is left 60 s later, where R over the whole life still shows them."""
+        whole, windowed = Progress(1.0, math.inf), Progress(1.0, 10.0)
+        for each in (whole, windowed):
+            stepped(each, [101.0] + [1.0] * 59)
+        assert windowed.rate(160.0) > 0.95
+        assert whole.rate(160.0) == pytest.approx(60 / 160)
 
-    @given(st.lists(st.floats(0.01, 10), min_size=1, max_size=50), st.floats(0.1, 100))
-    def test_a_window_longer_than_life_changes_nothing(self, durations: list[float], ideal: float) -> None:
-        """Both are then the same number."""
-        whole, windowed = Progress(0.0, ideal), Progress(0.0, ideal, window=1e6)
-        now = 0.0
-        for step, duration in enumerate(durations, 1):
-            now += duration
-            whole.record(step, now)
-            windowed.record(step, now)
-        assert windowed.rate(now) == pytest.approx(whole.rate(now))
+    def test_a_late_step_lowers_it_unless_the_job_is_first(self) -> None:
+        starved, saving = Progress(1.0, math.inf), Progress(1.0, math.inf)
+        for each in (starved, saving):
+            stepped(each, [2.0] * 10)
+            assert (each.is_overdue(22.0), each.is_overdue(23.0)) == (False, True)
+        saving.set_first(23.0, is_first=True)
+        assert starved.rate(55.0) == pytest.approx(11 / 55)
+        assert (saving.rate(55.0), saving.is_overdue(55.0)) == (pytest.approx(0.5), False)
+        saving.record(1, 60.0)
+        assert saving.rate(60.0) == pytest.approx((10 + 39) / 60), "the checkpoint is no loss, but the usual wait is"
+
+    def test_a_job_that_was_alone_does_not_owe_a_new_one_its_whole_past(self) -> None:
+        progress = Progress(1.0)
+        now = stepped(progress, [1.0] * 100)
+        progress.meet_new_job()
+        assert progress.rate(stepped(progress, [2.0] * 4, now)) < 0.6
+
+
+def ideal_of(alone=(), hindered=(), given=None) -> IdealTime:
+    ideal = IdealTime(given)
+    for each in (*alone, *hindered):
+        ideal.record(each, 1, is_unhindered=ideal.measured < len(alone))
+    return ideal
 
 
 class TestIdealTime:
     """The time of an iteration alone."""
 
-    def test_leaves_out_the_first_and_the_unusual(self) -> None:
+    def test_leaves_out_the_unusual(self) -> None:
         """Warming up, evaluations and checkpoints are no iterations as others."""
-        ideal = IdealTime()
-        now = 0.0
-        for step, duration in enumerate([30.0, 1.0, 1.0, 1.1, 12.0, 1.0, 1.05], 1):
-            now += duration
-            ideal.record(step, now)
-        assert ideal.value == pytest.approx(1.0, abs=0.05)
+        assert ideal_of([30.0, 1.0, 1.0, 1.1, 12.0, 1.0, 1.05]).value == pytest.approx(1.0, abs=0.06)
+        assert ideal_of([1.0, 5.0]).value == 1.0
 
     def test_lengths_that_take_turns_count_alike(self) -> None:
         """As those of a job whose last packets are still under way while it computes."""
-        ideal = IdealTime()
-        now = 0.0
-        for step in range(6):
-            now += (1.1, 1.3)[step % 2]
-            ideal.record(step, now)
-        assert ideal.value == pytest.approx(1.2)
+        assert ideal_of([1.1, 1.3] * 3).value == pytest.approx(1.2)
 
-    def test_counts_by_the_difference_of_steps(self) -> None:
-        """A log that speaks every tenth iteration says as much."""
+    def test_a_log_with_a_line_every_tenth_iteration_says_as_much(self) -> None:
         ideal = IdealTime()
-        for step in (10, 20, 30):
-            ideal.record(step, step * 0.5)
-        assert ideal.value == pytest.approx(0.5)
-        assert ideal.iterations == 20
+        ideal.record(5.0, 10, is_unhindered=True)
+        assert (ideal.value, ideal.measured) == (0.5, 10)
 
-    def test_a_step_said_twice_is_one(self) -> None:
-        """Eight ranks may each print it."""
-        ideal = IdealTime()
-        for step, now in ((1, 1.0), (1, 1.001), (2, 2.0), (2, 2.002), (3, 3.0)):
-            ideal.record(step, now)
-        assert ideal.value == pytest.approx(1.0)
-        assert ideal.iterations == 2
+    def test_only_steps_that_nobody_delays_measure_it(self) -> None:
+        assert ideal_of(hindered=[1.0] * 9).value is None
+        assert ideal_of([1.0] * 3, [2.0] * 9).value == 1.0
+        assert ideal_of(hindered=[1.0] * 9, given=3.0).value == 3.0
 
-    def test_is_nothing_at_first(self) -> None:
-        """One step has no duration."""
-        ideal = IdealTime()
-        assert ideal.value is None
-        ideal.record(5, 1.0)
-        assert ideal.value is None
+    def test_faster_steps_disprove_it(self) -> None:
+        ideal = ideal_of([1.04] * 5, [0.6] * 4)
+        assert (ideal.value, ideal.is_due) == (pytest.approx(0.6), True)
+
+    def test_is_checked_ever_more_rarely(self) -> None:
+        ideal, gaps = ideal_of([1.0] * 3), []
+        for _ in range(8):
+            gaps.append(0)
+            while not ideal.is_due:
+                ideal.record(1.5, 1, is_unhindered=False)
+                gaps[-1] += 1
+            ideal.record(1.0, 1, is_unhindered=True)
+        assert gaps == sorted(gaps) and (gaps[0], gaps[-1]) == (8, 30)
+        ideal.record(2.0, 1, is_unhindered=True)
+        assert ideal.is_due, "a step that disagrees calls for more"
 
 
 class TestProfiler:
@@ -120,9 +119,10 @@ class TestProfiler:
         profiler = Profiler(iterations=2, interval=1000.0)
         meets = {"a": ["b"], "b": ["a"], "c": []}
         assert profiler.update(0.0, {"a": 0, "b": 0, "c": 0}, [], meets) == {"a", "c"}
-        assert profiler.update(1.0, {"a": 1, "b": 1, "c": 2}, [], meets) == {"a"}
+        assert profiler.update(1.0, {"a": 1, "b": 1, "c": 1}, [], meets) == {"a", "c"}
         assert profiler.update(2.0, {"a": 2, "b": 1, "c": 3}, [], meets) == {"b"}
-        assert profiler.update(3.0, {"a": 3, "b": 3, "c": 4}, [], meets) == frozenset()
+        assert profiler.update(2.5, {"a": 2, "b": 3, "c": 3}, [], meets) == {"b"}, "one stride may have begun before"
+        assert profiler.update(3.0, {"a": 3, "b": 4, "c": 4}, [], meets) == frozenset()
 
     def test_comes_again_after_a_random_while(self) -> None:
         """Between half and one and a half intervals, not always the same."""
@@ -130,6 +130,7 @@ class TestProfiler:
         for seed in range(20):
             profiler = Profiler(iterations=2, interval=100.0, seed=seed)
             profiler.update(0.0, {"a": 0}, [], {})
+            profiler.update(0.5, {"a": 1}, [], {})
             profiler.update(1.0, {"a": 2}, [], {})
             again.append(next(now for now in range(1, 400) if profiler.update(float(now), {"a": 2}, [], {})))
         assert 51 <= min(again) < 75 and 125 < max(again) <= 152
@@ -140,6 +141,12 @@ class TestProfiler:
         meets = {"a": ["b"], "b": ["a"]}
         assert profiler.update(0.0, {"a": 0, "b": 0}, [], meets) == {"a"}
         assert profiler.update(10.0, {"a": 0, "b": 5}, [], meets) == {"b"}
+
+    def test_a_job_gets_a_profile_for_as_long_as_it_asks(self) -> None:
+        profiler = Profiler()
+        asks = [(10, []), (11, ["a"]), (12, ["a"]), (13, []), (14, ["a"]), (18, ["a"])]
+        told = [bool(profiler.update(step, {"a": step}, ["a"], {}, asking)) for step, asking in asks]
+        assert told == [False, True, True, False, False, True]
 
     def test_a_job_that_is_gone_is_forgotten(self) -> None:
         """And its place is free."""

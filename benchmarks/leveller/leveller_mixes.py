@@ -1,0 +1,230 @@
+"""Drawn mixes of unchanged training jobs under LEVELLER at its defaults: the worst job's rate, and the shown rates.
+
+Two leaves and a spine with strict priorities; each job has a host at either leaf, so all cross one trunk. LEVELLER runs
+by the two commands of the manual, without options, jobs file or kernel settings. The jobs are ordinary DDP programs
+under `theseus run -- torchrun`, without names or logs, and arrive one after the other. A sleep stands for the time
+that their GPUs would compute. Some compute for longer during their first steps, when they are profiled, and some write
+checkpoints.
+
+Measuring begins 30 steps after the last arrival. LEVELLER is then stopped, and the same jobs are measured without it.
+At last each runs alone, for its true ideal time. All rates come from the jobs' own clocks. The model's optimum is that
+of the fluid simulator for these times, without the checkpoints.
+
+With --backend nccl, the jobs run on NVIDIA's NCCL and emulated GPUs, and the trunk is slower.
+"""
+
+from __future__ import annotations
+
+import random
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from statistics import fmean, median
+
+from benchmarks.harness import Result, describe, finish, in_words, parser, table
+from benchmarks.leveller.deployment import Deployment, start_logged
+from benchmarks.rigs import cuda_torch, real_nccl, training
+from benchmarks.rigs.cluster import THESEUS
+from leveller.sim import examples
+from leveller.sim.optimum import best
+from theseus_py.testbed import Testbed, missing
+
+TRUNKS = {"host": 50e6, "nccl": 10e6}  # bits per second; emulated GPUs are slow
+SETTLING_STEPS, ALONE_STEPS, SLOW_STEPS = 30, 6, 12
+NO_HARM, TRUE_WITHIN, NEAR = 0.97, 0.10, 0.95
+_PROGRAM = Path(__file__).with_name("training_job.py")
+_STATUS_SECONDS, _PATIENCE = 5.0, 600.0
+
+
+@dataclass(frozen=True)
+class Drawn:
+    """A job, in seconds: its computation, its time on the trunk, its checkpoints, and the gap to the next arrival."""
+
+    compute: float
+    send: float
+    slow_steps: int
+    save_every: int
+    save_seconds: float
+    gap: float
+
+
+def draw(seed: int) -> list[Drawn]:
+    """Returns 2 to 4 jobs with steps of 0.6 to 2 s, of which they communicate for 15 to 70 %."""
+    chance, jobs = random.Random(seed), []
+    for _ in range(chance.randint(2, 4)):
+        step, share = chance.uniform(0.6, 2.0), chance.uniform(0.15, 0.7)
+        slow_steps = SLOW_STEPS if chance.random() < 0.4 else 0
+        save_seconds = step * chance.uniform(2, 5) if chance.random() < 0.3 else 0.0
+        saves = (chance.randint(15, 30), save_seconds)
+        jobs.append(Drawn(step * (1 - share), step * share, slow_steps, *saves, chance.uniform(2, 10)))
+    return jobs
+
+
+class TrainingJob:
+    """One launcher on each of two hosts."""
+
+    def __init__(self, bed: Testbed, folder: Path, number: int, drawn: Drawn, backend: str) -> None:
+        self.drawn, self.ideal, self._folder = drawn, 0.0, folder / f"job{number}"
+        self._folder.mkdir()
+        (self._folder / "ends").touch()
+        master, on_gpus = bed.shape.management_address(2 * number), backend == "nccl"
+        self.name = f"{master}:29500"
+        torchrun = (cuda_torch.PYTHON if on_gpus else Path(sys.executable)).with_name("torchrun")
+        arguments = ["cuda" if on_gpus else "cpu", int(drawn.send * TRUNKS[backend] / 8), drawn.compute]
+        arguments += [drawn.slow_steps, drawn.save_every, drawn.save_seconds, self._folder]
+        self._launchers = []
+        for node in range(2):
+            command = [*THESEUS, "run", *([] if on_gpus else ["--replace-gloo"]), "--", torchrun, "--nnodes=2"]
+            command += [f"--node-rank={node}", f"--master-addr={master}", _PROGRAM, *arguments]
+            host, state = 2 * number + node, self._folder / f"host{node}"
+            environment = _environment(bed, host, state, on_gpus=on_gpus)
+            self._launchers.append(start_logged(bed, host, list(map(str, command)), environment, state / "log"))
+
+    def ends(self) -> list[tuple[float, float]]:
+        """Returns when each step ended, and how long its checkpoint took. Raises RuntimeError if the job has ended."""
+        if any(each.poll() is not None for each in self._launchers):
+            raise RuntimeError(f"a job has ended: see {self._folder}")
+        lines = (self._folder / "ends").read_text().split("\n")[:-1]
+        return [(float(end), float(saving)) for end, saving in map(str.split, lines)]
+
+    def await_steps(self, count: int) -> None:
+        """Waits for so many further steps."""
+        goal = len(self.ends()) + count
+        _until(lambda: len(self.ends()) >= goal, f"{self._folder} does not get on")
+
+    def hold(self) -> None:
+        """Lets no further step begin."""
+        (self._folder / "hold").touch()
+
+    def measure_alone(self) -> None:
+        """Measures the ideal time, while all other jobs are held."""
+        (self._folder / "hold").unlink()
+        self.await_steps(ALONE_STEPS + 1)
+        self.hold()
+        ends = self.ends()[-ALONE_STEPS:]
+        self.ideal = median(end - saving - before for (before, _), (end, saving) in zip(ends, ends[1:], strict=False))
+
+    def rate(self, begin: float, end: float) -> float:
+        """Returns R from the first step that ends between two moments to the last."""
+        ends = [each for each in self.ends() if begin <= each[0] <= end]
+        return sum(self.ideal + saving for _, saving in ends[1:]) / (ends[-1][0] - ends[0][0]) if ends[1:] else 0.0
+
+
+def _environment(bed: Testbed, host: int, state: Path, *, on_gpus: bool) -> dict[str, str]:
+    """Only what tells the virtual hosts apart, and keeps data off their management network."""
+    state.mkdir(0o700)
+    nics = bed.shape.interfaces()
+    if on_gpus:
+        return training.environment_of(real_nccl.release(), state, host, nics)
+    own = {"THESEUS_RECORD_DIR": str(state / "records"), "THESEUS_STATE_DIR": str(state)}
+    return training.inherited() | own | {"GLOO_SOCKET_IFNAME": ",".join(nics)}
+
+
+def _until(condition: Callable[[], bool], failure: str) -> None:
+    deadline = time.monotonic() + _PATIENCE
+    while not condition():
+        if time.monotonic() > deadline:
+            raise RuntimeError(failure)
+        time.sleep(0.1)
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """By job: the true rates with and without LEVELLER, and the mean of the shown ones, where unknown counts as 0."""
+
+    seed: int
+    levelled: list[float]
+    plain: list[float]
+    shown: list[float]
+    ideals: list[float]
+    optimum: float
+
+    @property
+    def gain(self) -> float:
+        """The worst job's rate with LEVELLER over the worst job's without."""
+        return min(self.levelled) / min(self.plain)
+
+    @property
+    def error(self) -> float:
+        """The largest relative error of a shown rate."""
+        return max(abs(shown / max(true, 1e-9) - 1) for shown, true in zip(self.shown, self.levelled, strict=True))
+
+
+def _shown_rates(leveller: Deployment, jobs: Sequence[TrainingJob], end: float) -> list[float]:
+    samples = []
+    while (left := end - time.monotonic()) > 0:
+        rates = {job["job"]: job["rate"] for job in leveller.status()["jobs"]}
+        if rates.keys() != {job.name for job in jobs}:
+            raise RuntimeError(f"LEVELLER shows the jobs {sorted(rates)}")
+        samples.append([rates[job.name] or 0.0 for job in jobs])
+        time.sleep(min(left, _STATUS_SECONDS))
+    return [fmean(each) for each in zip(*samples, strict=True)]
+
+
+def measure(seed: int, backend: str, window: float) -> Outcome:
+    """Runs one mix. Its folder stays if it fails."""
+    drawn, folder, jobs = draw(seed), Path(tempfile.mkdtemp(prefix="leveller-")), []
+    with Testbed(2 * len(drawn), 1, "1gbit", priorities=True, leaves=2, spines=1, trunk=TRUNKS[backend]) as bed:
+        with Deployment(bed, folder) as leveller:
+            for number, each in enumerate(drawn):
+                time.sleep(drawn[number - 1].gap if number else 0)
+                jobs.append(TrainingJob(bed, folder, number, each, backend))
+                jobs[-1].await_steps(1)
+            jobs[-1].await_steps(SETTLING_STEPS - 1)
+            begin = time.monotonic()
+            shown = _shown_rates(leveller, jobs, begin + window)
+        time.sleep(_STATUS_SECONDS)
+        plain = time.monotonic()
+        time.sleep(window)
+        for job in jobs:
+            job.hold()
+        for job in jobs:
+            time.sleep(2 * max(each.compute + each.send for each in drawn))  # for the steps that have begun
+            job.measure_alone()
+        rates = [[job.rate(since, since + window) for job in jobs] for since in (begin, plain)]
+    shutil.rmtree(folder, ignore_errors=True)
+    fluid = [examples.job(job.name, job.drawn.compute, job.ideal - job.drawn.compute) for job in jobs]
+    return Outcome(
+        seed, rates[0], rates[1], shown, [job.ideal for job in jobs], best(fluid, examples.LINK, 150, 6).found
+    )
+
+
+def _row(outcome: Outcome) -> list[str]:
+    rates = [" ".join(f"{rate:.2f}" for rate in each) for each in (outcome.plain, outcome.levelled, outcome.shown)]
+    return [str(outcome.seed), *rates, f"{outcome.gain:.3f}", f"{min(outcome.levelled) / outcome.optimum:.3f}"]
+
+
+def main() -> int:
+    """Entry point: 0, 1 if --check and a target is missed, 2 if it cannot run here."""
+    made = parser(__doc__)
+    made.add_argument("--backend", choices=list(TRUNKS), default="host", help="host memory, or NVIDIA's NCCL")
+    made.add_argument("--seeds", nargs="+", type=int, help="of the mixes; default: 1 to 20, or one with --quick")
+    made.add_argument("--window", type=float, help="seconds that rates are measured over: 60, or 15 with --quick")
+    given = made.parse_args()
+    if reason := training.lacking() if given.backend == "nccl" else next(iter(missing()), None):
+        print(reason)
+        return 2
+    machine, window = describe(), given.window or (15.0 if given.quick else 60.0)
+    print(in_words(machine))
+    outcomes = []
+    for seed in given.seeds or ([1] if given.quick else range(1, 21)):
+        outcomes.append(measure(seed, given.backend, window))
+        print(" | ".join(_row(outcomes[-1])), flush=True)
+    heads = ["mix", "R without LEVELLER", "R with it", "R shown", "worst job's gain", "over the model's optimum"]
+    print(table(heads, [_row(each) for each in outcomes]) + "\n")
+    near = median(min(each.levelled) / each.optimum for each in outcomes)
+    results = [
+        Result("the worst job's least gain", min(each.gain for each in outcomes), NO_HARM, "x", at_least=True),
+        Result("its median gain", median(each.gain for each in outcomes), 1.0, "x", at_least=True),
+        Result("its median rate over the model's optimum", near, NEAR, "x", at_least=True),
+        Result("the largest error of a shown rate", max(each.error for each in outcomes), TRUE_WITHIN, "x"),
+    ]
+    return finish(given, machine, results, mixes=[asdict(each) for each in outcomes])
+
+
+if __name__ == "__main__":
+    sys.exit(main())
