@@ -49,7 +49,7 @@ class StepReporter:
         assert self._connection is not None
         payload = Packer().u64(count).u64(time.monotonic_ns()).take()
         try:
-            self._connection.send(frame(_STEP, payload))
+            self._connection.send(frame(_STEP, payload), socket.MSG_NOSIGNAL)
         except BlockingIOError:
             pass
         except OSError:
@@ -69,7 +69,7 @@ class StepReporter:
             connection.connect(_NAME)
             if peer_credentials(connection)[1] not in (0, os.geteuid()):
                 raise PermissionError("another user's process listens there")
-            connection.send(_hello(job))
+            connection.send(_hello(job), socket.MSG_NOSIGNAL)
         except OSError:
             connection.close()
             return False
@@ -80,7 +80,8 @@ class StepReporter:
 def _job(given: Mapping[str, str]) -> str:
     """The rule is that of csrc/ranks/priority/job_level.cc, which says why."""
     name, address = given.get("LEVELLER_JOB") or given.get("THESEUS_JOB_ID", ""), given.get("MASTER_ADDR")
-    if address and re.fullmatch("(job-auto-[0-9a-f]{8})?", name):
+    is_drawn = re.fullmatch("job-auto-[0-9a-f]{8}", name)
+    if address and (not name or (is_drawn and not address.startswith(("localhost", "127.", "::1")))):
         return f"{address}:{given.get('MASTER_PORT', '')}"
     return name
 

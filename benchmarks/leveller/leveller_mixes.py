@@ -8,7 +8,8 @@ checkpoints.
 
 Measuring begins 30 steps after the last arrival. LEVELLER is then stopped, and the same jobs are measured without it.
 At last each runs alone, for its true ideal time. All rates come from the jobs' own clocks. The model's optimum is that
-of the fluid simulator for these times, without the checkpoints.
+of the fluid simulator for these times. It has no checkpoints, so only mixes without them are compared with it. A shown
+rate is the mean of what `leveller status` says every 5 s.
 
 With --backend nccl, the jobs run on NVIDIA's NCCL and emulated GPUs, and the trunk is slower.
 """
@@ -24,6 +25,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import fmean, median
+
+import numpy as np
 
 from benchmarks.harness import Result, describe, finish, in_words, parser, table
 from benchmarks.leveller.deployment import Deployment, start_logged
@@ -109,9 +112,10 @@ class TrainingJob:
         self.ideal = median(end - saving - before for (before, _), (end, saving) in zip(ends, ends[1:], strict=False))
 
     def rate(self, begin: float, end: float) -> float:
-        """Returns R from the first step that ends between two moments to the last."""
-        ends = [each for each in self.ends() if begin <= each[0] <= end]
-        return sum(self.ideal + saving for _, saving in ends[1:]) / (ends[-1][0] - ends[0][0]) if ends[1:] else 0.0
+        """Returns R between two moments. A step across either counts in proportion, so that no stall is lost."""
+        ends, savings = np.array(self.ends()).T
+        done = np.interp([begin, end], ends, np.cumsum(self.ideal + savings))
+        return float(done[1] - done[0]) / (end - begin)
 
 
 def _environment(bed: Testbed, host: int, state: Path, *, on_gpus: bool) -> dict[str, str]:
@@ -141,12 +145,12 @@ class Outcome:
     plain: list[float]
     shown: list[float]
     ideals: list[float]
-    optimum: float
+    optimum: float | None
 
     @property
     def gain(self) -> float:
         """The worst job's rate with LEVELLER over the worst job's without."""
-        return min(self.levelled) / min(self.plain)
+        return min(self.levelled) / max(min(self.plain), 1e-9)
 
     @property
     def error(self) -> float:
@@ -181,6 +185,8 @@ def measure(seed: int, backend: str, window: float) -> Outcome:
         plain = time.monotonic()
         time.sleep(window)
         for job in jobs:
+            job.await_steps(1)
+        for job in jobs:
             job.hold()
         for job in jobs:
             time.sleep(2 * max(each.compute + each.send for each in drawn))  # for the steps that have begun
@@ -188,14 +194,14 @@ def measure(seed: int, backend: str, window: float) -> Outcome:
         rates = [[job.rate(since, since + window) for job in jobs] for since in (begin, plain)]
     shutil.rmtree(folder, ignore_errors=True)
     fluid = [examples.job(job.name, job.drawn.compute, job.ideal - job.drawn.compute) for job in jobs]
-    return Outcome(
-        seed, rates[0], rates[1], shown, [job.ideal for job in jobs], best(fluid, examples.LINK, 150, 6).found
-    )
+    optimum = None if any(each.save_seconds for each in drawn) else best(fluid, examples.LINK, 150, 6).found
+    return Outcome(seed, rates[0], rates[1], shown, [job.ideal for job in jobs], optimum)
 
 
 def _row(outcome: Outcome) -> list[str]:
     rates = [" ".join(f"{rate:.2f}" for rate in each) for each in (outcome.plain, outcome.levelled, outcome.shown)]
-    return [str(outcome.seed), *rates, f"{outcome.gain:.3f}", f"{min(outcome.levelled) / outcome.optimum:.3f}"]
+    near = f"{min(outcome.levelled) / outcome.optimum:.3f}" if outcome.optimum else "-"
+    return [str(outcome.seed), *rates, f"{outcome.gain:.3f}", near]
 
 
 def main() -> int:
@@ -216,13 +222,13 @@ def main() -> int:
         print(" | ".join(_row(outcomes[-1])), flush=True)
     heads = ["mix", "R without LEVELLER", "R with it", "R shown", "worst job's gain", "over the model's optimum"]
     print(table(heads, [_row(each) for each in outcomes]) + "\n")
-    near = median(min(each.levelled) / each.optimum for each in outcomes)
     results = [
         Result("the worst job's least gain", min(each.gain for each in outcomes), NO_HARM, "x", at_least=True),
         Result("its median gain", median(each.gain for each in outcomes), 1.0, "x", at_least=True),
-        Result("its median rate over the model's optimum", near, NEAR, "x", at_least=True),
         Result("the largest error of a shown rate", max(each.error for each in outcomes), TRUE_WITHIN, "x"),
     ]
+    if near := [min(each.levelled) / each.optimum for each in outcomes if each.optimum]:
+        results.append(Result("the worst job's median rate over the optimum", median(near), NEAR, "x", at_least=True))
     return finish(given, machine, results, mixes=[asdict(each) for each in outcomes])
 
 

@@ -48,6 +48,14 @@ class _Job:
     profiled: bool = False
     rivals: int = 0
     pace: Pace | None = None
+    unrecorded: int = 0  # the steps up to `pace.time`: lines of a log that are read together are one stride
+
+    def record(self) -> Progress:
+        """Returns the progress with all steps."""
+        if self.unrecorded and self.pace is not None:
+            self.progress.record(self.unrecorded, self.pace.time)
+            self.unrecorded = 0
+        return self.progress
 
 
 class AgentJobs:
@@ -90,12 +98,14 @@ class AgentJobs:
             self._job(job)
             return
         known = self._job(job)
+        if known.pace is not None and time != known.pace.time:
+            known.record()
         if known.pace is not None and known.pace.began_with_jump(step, time):
             _begin(known, known.pace.step, known.pace.time)
         if known.pace is None:
             _begin(known, step, time)
-        elif trained := known.pace.advance(step, time):
-            known.progress.record(trained, time)
+        else:
+            known.unrecorded += known.pace.advance(step, time)
 
     def flows(self, now: Mapping[str, Mapping[FiveTuple, tuple[str, ...]]]) -> bool:
         """Replaces the jobs' flows and paths. Returns whether any were added or removed."""
@@ -150,7 +160,7 @@ class AgentJobs:
         if self._alone_since is None:
             self._alone_since = now
             for job in self._jobs.values():
-                job.progress.set_first(now, is_first=False)  # nobody would tell it of a new job
+                job.record().set_first(now, is_first=False)  # nobody would tell it of a new job
         if now - self._alone_since < self._fallback or not self.ranked:
             return False
         self.ranked = {}
@@ -166,7 +176,7 @@ class AgentJobs:
         profiled, first = set(levels.profiling), set(levels.profiling if levels.first is None else levels.first)
         for name, job in self._jobs.items():
             job.profiled = name in profiled
-            job.progress.set_first(now, is_first=name in first)
+            job.record().set_first(now, is_first=name in first)
             if (rivals := levels.rivals.get(name, 0)) > job.rivals:
                 job.progress.meet_new_job()
             job.rivals = rivals
@@ -180,7 +190,7 @@ class AgentJobs:
         claim, problem = self._about.get(name, (Claim(name, ""), ""))
         return JobReport(
             name,
-            completed=job.progress.completed,
+            completed=job.record().completed,
             elapsed=max(0.0, now - job.progress.started) if job.pace is not None else 0.0,
             ideal=job.progress.ideal.value,
             measured=job.progress.ideal.measured,
@@ -199,7 +209,7 @@ class AgentJobs:
 
 
 def _begin(job: _Job, step: int, time: float) -> None:
-    job.pace = Pace(step, time)
+    job.pace, job.unrecorded = Pace(step, time), 0
     job.progress.begin(time)
 
 

@@ -68,8 +68,8 @@ class ControllerServer:
             await asyncio.sleep(_SHORTEST_ROUND)
 
     def _pause(self) -> float:
-        suited = max(_SHORTEST_POLL, _SHARE_OF_STEP * self.state.period, _IDLE_PER_ROUND * self.round_seconds)
-        return self._period or min(_LONGEST_POLL, suited)
+        suited = min(_LONGEST_POLL, max(_SHORTEST_POLL, _SHARE_OF_STEP * self.state.period))
+        return self._period or max(suited, min(_IDLE_PER_ROUND * self.round_seconds, SILENCE / 6))
 
     async def round(self) -> None:
         """Asks, waits for the answers, ranks, pushes."""

@@ -7,6 +7,7 @@ everything from the next reports. Until then, agents keep their levels.
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
@@ -17,12 +18,14 @@ from leveller.core.levels import order_of
 from leveller.core.model import ClusterView, FiveTuple, Flow, JobView, LevelPolicy, Levels
 from leveller.core.owners import Claim, JobNames
 from leveller.core.profiling import Profiler
-from leveller.core.rivals import first_jobs, has_turn, rivals_of
+from leveller.core.rivals import first_jobs, rivals_of, turns
 from leveller.wire import FlowReport, JobReport, Marked, Report
 from leveller.wire import Levels as LevelsMessage
 
 __all__ = ["ControllerState", "Host", "flow_of"]
 
+#: Unchanged levels are repeated this seldom, since an agent marks all its flows again.
+_REPEAT_SECONDS = 1.0
 _UNKNOWN_RATE = "its rate is not known, so it stands in the middle between its turns at the top"
 
 
@@ -39,6 +42,7 @@ class Host:
     heard: float = 0.0
     marked: Marked = field(default_factory=lambda: Marked(0, 0))
     pushed: LevelsMessage | None = None
+    pushed_at: float = -math.inf
     local_names: dict[str, str] = field(default_factory=dict)
 
 
@@ -56,6 +60,7 @@ class ControllerState:
         self.rounds = 0
         self._names = JobNames()
         self._problems: dict[str, str] = {}
+        self._rivals: dict[str, set[str]] = {}
         self._urgent: dict[str, str] = {}
         self._view = ClusterView(0.0, {}, [])
         self._levels = Levels(1, {})
@@ -85,7 +90,9 @@ class ControllerState:
         report = replace(report, jobs=[self._renamed(job) for job in report.jobs])
         self.hosts[host].local_names = {job.id: name for job, name in zip(report.jobs, local_names, strict=True)}
         self.hosts[host].report, self.hosts[host].heard = report, now
-        return before is None or _shape(before) != _shape(report)
+        if is_changed := before is None or _shape(before) != _shape(report):
+            self.hosts[host].pushed = None
+        return is_changed
 
     def _renamed(self, job: JobReport) -> JobReport:
         claim = _claim_of(job)
@@ -111,7 +118,7 @@ class ControllerState:
             for job in host.report.jobs
             for flow in job.flows
         ]
-        rivals = rivals_of(flows)
+        rivals = self._rivals = self._rivals if flows == self._view.flows else rivals_of(flows)
         profiling = self._profile(merged, rivals, now)
         jobs = {name: _view_of(report, name in profiling) for name, report in merged.items()}
         self._view = ClusterView(now, jobs, flows)
@@ -122,10 +129,10 @@ class ControllerState:
 
     def _urgent_jobs(self, jobs: Mapping[str, JobReport], rivals: Mapping[str, set[str]], now: float) -> dict[str, str]:
         """Returns the jobs that go first whatever their rates, each with the reason."""
-        urgent = {}
+        urgent, has_turn = {}, turns(rivals, now)
         for name in rivals:
             if self._view.jobs[name].rate is None:
-                if has_turn(name, rivals, now):
+                if name in has_turn:
                     urgent[name] = "its rate is not known, and it has its turn at the top"
             elif jobs[name].overdue and self._profiler is not None:
                 urgent[name] = "its step is overdue, so it goes first until that ends or proves to be a pause"
@@ -155,8 +162,12 @@ class ControllerState:
                 [local for job, local in host.local_names.items() if job in first],
                 {local: len(rivals[job]) for job, local in host.local_names.items() if rivals.get(job)},
             )
-            if message != host.pushed:
+            is_recent = host.pushed is not None and self._view.now < host.pushed_at + _REPEAT_SECONDS
+            if host.pushed is None or host.pushed != (
+                replace(message, number=host.pushed.number) if is_recent else message
+            ):
                 host.pushed = news[name] = message
+                host.pushed_at = self._view.now
         return news
 
     def _merge(self) -> dict[str, JobReport]:

@@ -68,7 +68,7 @@ class IdealTime:
             if len(self._samples) > 1 or steps > 1:
                 self._set(typical(self._samples))
             return
-        self._age += 1
+        self._age += 1  # in strides, since each profile costs a sparse log two of them
         if self._anchor and (bound := typical(self._latest)) < _DISPROOF * (self.value or 0.0):
             self._set(bound)
             self.doubt()

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from leveller.core.model import ClusterView, LevelPolicy, Levels
+from leveller.core.model import ClusterView, FiveTuple, LevelPolicy, Levels
 
 __all__ = ["Lazy", "period_for"]
 
 #: The default period, in seconds, while no job has an ideal time.
 _UNKNOWN_PERIOD = 1.0
+#: A queue pair may have to reconnect for a new level.
+_LEAST_RDMA_PERIOD = 2.0
 
 
 def period_for(view: ClusterView) -> float:
     """Returns the default seconds between rankings: the shortest step of the jobs with flows."""
     sending = {flow.job for flow in view.flows}
     ideals = [job.ideal for job in view.jobs.values() if job.id in sending and job.ideal is not None]
-    return min(ideals, default=_UNKNOWN_PERIOD)
+    has_rdma = any(isinstance(flow.id, FiveTuple) and flow.id.protocol == "udp" for flow in view.flows)
+    return max(min(ideals, default=_UNKNOWN_PERIOD), _LEAST_RDMA_PERIOD if has_rdma else 0.0)
 
 
 class Lazy:

@@ -18,7 +18,7 @@ def order_of(view: ClusterView) -> list[str]:
     """Returns the jobs that have flows, in order of priority.
 
     Profiled jobs come first. The others are ordered by rate divided by weight, and then by name. A job with an unknown
-    rate goes in the middle, so it gains nothing by hiding its progress.
+    rate goes in the middle.
     """
     jobs = [view.jobs.get(name) or JobView(name) for name in {flow.job for flow in view.flows}]
     known = [job.rate / job.weight for job in jobs if job.rate is not None]
@@ -96,7 +96,10 @@ class LowestRateFirst:
             return Levels(self._levels, {})
         contention = _contention(view, order_of(view))
         fresh = _pruned(contention, self._levels)
-        before = [self._before.get(flow.id, each) for flow, each in zip(view.flows, fresh.tolist(), strict=True)]
+        # A profiled job rises to the top on all links: an RDMA process has one level, and Hermod leaves two bands.
+        profiled = {job.id for job in view.jobs.values() if job.profiling}
+        pairs = zip(view.flows, fresh.tolist(), strict=True)
+        before = [each if flow.job in profiled else self._before.get(flow.id, each) for flow, each in pairs]
         found = _named(view, self._levels, _settled(contention, fresh, np.array(before, dtype=np.int64)))
         self._before = found.of
         return found

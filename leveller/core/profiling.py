@@ -8,6 +8,8 @@ from dataclasses import dataclass
 
 __all__ = ["Profiler"]
 
+_MOST_PATIENCE = 8.0
+
 
 @dataclass
 class _Job:
@@ -16,6 +18,7 @@ class _Job:
     iterations: int = 0  # at the start of a profile, and afterwards at its end
     advances: int = 0
     has_asked: bool = False
+    patience: float = 1.0  # in limits
     completed: int = 0
 
 
@@ -24,7 +27,7 @@ class Profiler:
 
     A new job is due at once, and then when it asks, or after a random time between 0.5 and 1.5 times `interval`
     seconds. The randomness keeps jobs with equal periods from always colliding at the same point. A job that completes
-    no iteration for `limit` seconds loses its turn and stays due.
+    no iteration for `limit` seconds loses its turn and stays due, and gets longer the next time.
     """
 
     def __init__(
@@ -69,7 +72,7 @@ class Profiler:
                 job.due = min(job.due, now)
             job.completed = completed[name]
         for name, job in sorted(self._jobs.items(), key=lambda item: (item[1].due, item[0])):
-            if job.since is None and job.due <= now and not self.profiling & set(meets.get(name, ())):
+            if job.since is None and job.due <= now and self.profiling.isdisjoint(meets.get(name, ())):
                 job.since, job.iterations, job.advances, job.has_asked = now, completed[name], 0, name in asking
         return self.profiling
 
@@ -80,7 +83,8 @@ class Profiler:
         # The first stride began before the profile, and a log with a line every 100 iterations has long strides.
         if is_content or (completed - job.iterations >= self._iterations and job.advances >= 2):
             job.since, job.iterations, job.due = None, completed, self._next(now)
-        elif now - job.since >= self._limit:
+        elif now - job.since >= self._limit * job.patience:
+            job.patience = min(2 * job.patience, _MOST_PATIENCE)  # its strides may just be long
             # It goes to the end of the queue: others may be waiting for the same links.
             job.since, job.iterations, job.due = None, completed, now + self._limit * self._random.uniform(0.5, 1.5)
 

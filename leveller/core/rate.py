@@ -11,8 +11,10 @@ __all__ = ["Progress"]
 
 #: The default window of R, in the job's own steps, and its least length in seconds.
 _WINDOW_STEPS, _LEAST_WINDOW = 15, 15.0
-#: What R keeps of its past when another job arrives, in steps.
-_KEPT_STEPS = 2
+#: When another job arrives, an R above this keeps only so many steps of its past.
+_AHEAD, _KEPT_STEPS = 0.8, 2
+#: A job that pauses for this many seconds has no rate.
+_LONGEST_PAUSE = 600.0
 #: A step that has been first for this many ideal times is doing other work.
 _PAUSE = 1.25
 #: A step is overdue at this multiple of the longest usual one.
@@ -41,7 +43,7 @@ class Progress:
         self._usual: deque[float] = deque(maxlen=_MOST_USUAL)
         self._end, self._stride, self._paused = 0.0, 1, False  # of the last step
         self._first_since: float | None = None
-        self._first_before = 0.0  # seconds of the current step, before `_first_since`
+        self._pause_end = 0.0  # of the last pause that ended because the job was no longer first
         self._own = self._spent = 0.0
         # The steps that other jobs may have delayed are credited apart, at the ideal time: this many, at this mean.
         self._hindered = self._price = 0.0
@@ -50,18 +52,20 @@ class Progress:
         """Starts counting at the end of a step."""
         self.started = self._end = now
         self.completed = 0
-        self._own = self._spent = self._hindered = self._first_before = 0.0
+        self._own = self._spent = self._hindered = 0.0
 
     def set_first(self, now: float, *, is_first: bool) -> None:
         """Records whether the job is first from `now` on."""
         if is_first and self._first_since is None:
             self._first_since = now
         elif not is_first and self._first_since is not None:
-            self._first_before, self._first_since = self._time_first(now), None
+            self._pause_end, self._first_since = self._paused_until(now, self._stride), None
 
     def meet_new_job(self) -> None:
         """Forgets most of the past: a job that was alone would otherwise yield to the new one for a whole window."""
-        if self._window is None and self._usual and self._spent > (kept := _KEPT_STEPS * median(self._usual)):
+        is_ahead = self._own + self._hindered * self._price > _AHEAD * self._spent
+        kept = _KEPT_STEPS * median(self._usual or [self._spent])
+        if self._window is None and is_ahead and self._spent > kept:
             self._scale(kept / self._spent)
 
     def record(self, steps: int, now: float) -> None:
@@ -70,8 +74,8 @@ class Progress:
         if (seconds := now - self._end) > 0:
             self._scale(1 / (1 + seconds / self._time_constant()))
             self._account(seconds, steps, now)
-            self._end, self._stride, self._first_before = now, steps, 0.0
-        else:  # lines of a log that were read together
+            self._end, self._stride = now, steps
+        else:
             self._add_hindered(steps)
         if (ideal := self.ideal.value) is not None and not 0 < self._price <= CHANGE * ideal:
             self._price = ideal
@@ -81,30 +85,36 @@ class Progress:
 
         Counting whole steps at an arbitrary moment would lose up to one, which hurts young and slow jobs most.
         """
-        if self.ideal.value is None or self._spent == 0:
+        paused_until = self._paused_until(now, self._stride)
+        if self.ideal.value is None or self._spent == 0 or paused_until - self._end > _LONGEST_PAUSE:
             return None
         credit = self._own + self._hindered * self._price
-        rate = min(1.0, credit / self._spent)
-        if self._is_pause(now, self._stride):
-            return rate
-        return min(rate, (credit + self._stride * self.ideal.value) / (self._spent + max(0.0, now - self._end)))
+        if_it_ended = (credit + self._stride * self.ideal.value) / (self._spent + max(0.0, now - paused_until))
+        return min(1.0, credit / self._spent, if_it_ended)
 
     def is_overdue(self, now: float) -> bool:
-        """Whether the job starves or pauses, and only being first for a while can tell which."""
-        if self.ideal.value is None or len(self._usual) < _FEWEST_USUAL or self._is_pause(now, self._stride):
+        """Whether the job starves or pauses, and only being first for a while can tell which.
+
+        A pause may end at any time, so the question returns while it lasts.
+        """
+        if self.ideal.value is None or len(self._usual) < _FEWEST_USUAL:
             return False
         longest = sorted(self._usual)[-2]  # one may have been a pause that went unnoticed
-        return now - self._end > _OVERDUE * self._stride * longest
+        return now - self._paused_until(now, self._stride) > _OVERDUE * self._stride * longest
 
     def _account(self, seconds: float, steps: int, now: float) -> None:
         is_unhindered = self._first_since is not None and self._first_since <= self._end
-        is_pause = self._is_pause(now, steps)
+        paused_until = self._paused_until(now, steps)
+        is_pause = paused_until > self._end
         self._spent += seconds
         if is_unhindered:
             self._own += seconds
         elif is_pause:
-            usual_loss = max(0.0, median(self._usual or [0.0]) - (self.ideal.value or 0.0))
-            self._own += max(self._time_first(now), seconds - steps * usual_loss)
+            # The usual step's loss, or the one that is seen after the pause.
+            ideal = steps * (self.ideal.value or 0.0)
+            self._own += max(
+                ideal, seconds + ideal - max(ideal, steps * median(self._usual or [0.0]), now - paused_until)
+            )
         else:
             self._add_hindered(steps)
         if not is_pause or self._paused:  # pauses in a row are longer steps
@@ -118,12 +128,12 @@ class Progress:
         self._hindered += steps
         self._price += ((self.ideal.value or 0.0) - self._price) * steps / self._hindered
 
-    def _time_first(self, now: float) -> float:
-        since = now if self._first_since is None else max(self._first_since, self._end)
-        return self._first_before + max(0.0, now - since)
-
-    def _is_pause(self, now: float, steps: int) -> bool:
-        return self.ideal.value is not None and self._time_first(now) > _PAUSE * steps * self.ideal.value
+    def _paused_until(self, now: float, steps: int) -> float:
+        """Returns when the current step was last seen doing other work; its start if it never was."""
+        is_first_for = 0.0 if self._first_since is None else now - max(self._first_since, self._end)
+        if self.ideal.value is not None and is_first_for > _PAUSE * steps * self.ideal.value:
+            return now
+        return max(self._end, self._pause_end)
 
     def _time_constant(self) -> float:
         return self._window or max(_LEAST_WINDOW, _WINDOW_STEPS * median(self._usual or [0.0]))

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping, Sequence
 
 from leveller.core.contention import links_of
 from leveller.core.model import Flow, Levels
 
-__all__ = ["first_jobs", "has_turn", "rivals_of"]
+__all__ = ["first_jobs", "rivals_of", "turns"]
 
 _TURN_SECONDS = 2.0
 
@@ -40,7 +41,11 @@ def first_jobs(flows: Sequence[Flow], levels: Levels) -> set[str]:
     return first
 
 
-def has_turn(job: str, rivals: Mapping[str, set[str]], now: float) -> bool:
-    """Whether a job without a rate goes first now. It does for an equal share of the time, so it cannot starve."""
-    others = rivals.get(job, set())
-    return int(now / _TURN_SECONDS) % (len(others) + 1) == sum(other < job for other in others)
+def turns(rivals: Mapping[str, set[str]], now: float) -> set[str]:
+    """Returns the jobs that go first now if they have no rate, so that they cannot starve.
+
+    Each turn is drawn by lot, so that a job wins an equal share of them, and never together with a rival.
+    """
+    turn = int(now / _TURN_SECONDS)
+    lots = {job: hashlib.blake2b(f"{turn} {job}".encode(), digest_size=8).digest() for job in rivals}
+    return {job for job, others in rivals.items() if all(lots[job] < lots[other] for other in others)}

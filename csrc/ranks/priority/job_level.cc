@@ -143,14 +143,16 @@ class Client {
   bool ranked_ = false;
 };
 
-// `theseus run` may draw another name on each host, so the launcher's rendezvous address replaces a drawn one.
-// theseus_common/step_reports.py has the same rule.
+// `theseus run` may draw another name on each host, so the launcher's rendezvous address replaces a drawn one,
+// unless it is that of every single-host job. theseus_common/step_reports.py has the same rule.
 std::string name_of_job() {
   std::string name = settings::leveller_job();
-  const char* const address = std::getenv("MASTER_ADDR");
-  if (!is_name_of_run(name) || address == nullptr || *address == '\0') return name;
+  const char* const given = std::getenv("MASTER_ADDR");
+  const std::string address = given != nullptr ? given : "";
+  const bool is_local = address.starts_with("localhost") || address.starts_with("127.") || address.starts_with("::1");
+  if (!is_name_of_run(name) || address.empty() || is_local) return name;
   const char* const port = std::getenv("MASTER_PORT");
-  return std::string(address) + ":" + (port != nullptr ? port : "");
+  return address + ":" + (port != nullptr ? port : "");
 }
 
 }  // namespace

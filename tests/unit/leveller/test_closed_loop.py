@@ -52,3 +52,10 @@ def test_a_job_without_a_rate_is_shown_so_and_does_not_starve() -> None:
     jobs = run([*(Job(steady(0.01, 1.0)) for _ in range(3)), Job(steady(0.01, 1.0), reports=False)], 200)
     assert {rate for _, rate in jobs[3].shown} == {None}
     assert min(job.rate(50, 200) for job in jobs) > 0.2
+
+
+def test_a_job_gets_on_after_an_evaluation_during_which_others_have_filled_the_link() -> None:
+    evaluating = Job(lambda step, _: (0.7 + 30 * (step == 20), 0.3))
+    run([evaluating, *(Job(steady(0.1, 0.9), start=25) for _ in range(3))], 200)
+    assert evaluating.rate(60, 200) > 0.3
+    assert evaluating.mean_shown(120, 200) == pytest.approx(evaluating.rate(120, 200), rel=0.1)

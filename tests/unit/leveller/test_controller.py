@@ -187,6 +187,14 @@ class TestAgentJobs:
         go_on(3, 4.0)
         assert jobs.report(3, now).jobs[0].ideal == 2.0
 
+    def test_lines_that_are_read_together_are_one_stride(self) -> None:
+        jobs = self.jobs()
+        jobs.flows({"b": {ONE: ()}})
+        jobs.levels(Levels(jobs.report(1, 0.0).number, 2, [1], [], ["b"]), 0.0)
+        for step in range(30):
+            jobs.iteration("b", step, 0.06 * ((step + 2) // 3))
+        assert jobs.report(2, 0.6).jobs[0].ideal == pytest.approx(0.02)
+
     def test_more_levels_than_marks(self) -> None:
         """The lowest levels share a mark; the highest keep theirs apart."""
         jobs = self.jobs()

@@ -148,6 +148,11 @@ class TestProfiler:
         told = [bool(profiler.update(step, {"a": step}, ["a"], {}, asking)) for step, asking in asks]
         assert told == [False, True, True, False, False, True]
 
+    def test_a_job_with_long_steps_gets_longer_the_next_time(self) -> None:
+        profiler = Profiler(iterations=2, limit=10.0)
+        profiled = [now for now in range(200) if profiler.update(now, {"a": 1 + now // 25}, [], {})]
+        assert profiled[-1] < 199 and set(range(profiled[-1] - 24, profiled[-1])) <= set(profiled)
+
     def test_a_job_that_is_gone_is_forgotten(self) -> None:
         """And its place is free."""
         profiler = Profiler(iterations=2)

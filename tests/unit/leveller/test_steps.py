@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import socket
 import struct
 import time
@@ -84,12 +85,29 @@ def test_a_count_that_falls_is_withdrawn_first() -> None:
         ({"THESEUS_JOB_ID": "b", "MASTER_ADDR": "n1"}, "b"),
         ({"THESEUS_JOB_ID": "job-auto-0123abcd", "MASTER_ADDR": "n1", "MASTER_PORT": "29500"}, "n1:29500"),
         ({"THESEUS_JOB_ID": "job-auto-0123abcd"}, "job-auto-0123abcd"),
+        ({"THESEUS_JOB_ID": "job-auto-0123abcd", "MASTER_ADDR": "127.0.0.1"}, "job-auto-0123abcd"),
         ({"MASTER_ADDR": "n1", "MASTER_PORT": "1"}, "n1:1"),
         ({}, ""),
     ],
 )
 def test_the_launcher_names_a_job_that_the_user_has_not(given, expected) -> None:
     assert step_reports._job(given) == expected
+
+
+def test_an_agent_that_ends_raises_no_sigpipe(name: str) -> None:
+    """A program may have restored the signal's default, which kills."""
+    signals = []
+    before = signal.signal(signal.SIGPIPE, lambda *each: signals.append(each))
+    try:
+        with socket.socket(socket.AF_UNIX) as agent:
+            agent.bind(name)
+            agent.listen()
+            progress.step()
+            agent.accept()[0].close()
+        progress.step()
+    finally:
+        signal.signal(signal.SIGPIPE, before)
+    assert steps.reporter._connection is None and not signals
 
 
 @pytest.mark.usefixtures("name")
