@@ -341,7 +341,7 @@ class Causes:
         if not witnessed or self._count_witnesses(end[1], excused.values()) < _WITNESSES:
             return False
         # What led to the mark may be out of date.
-        if all(each.is_older_than(self._cases[nic].since) for each in slow.values()):
+        if all(each.is_older_than(self._cases[nic].since) for other, each in slow.items() if other not in self.named):
             return False
         if not {host for host, _ in panel} <= {host for host, _ in excused} or self._is_shared_by_siblings(
             end, excused

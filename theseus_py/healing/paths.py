@@ -105,8 +105,13 @@ class Reading:
         return self.used_at - self.since >= _LASTING_SECONDS
 
     def is_older_than(self, at: float) -> bool:
-        """A probe without an answer tells of the time at which it began, not of that at which it was given up."""
-        return self.at < at or (self.is_dead and self.at == self.probed_at == at)
+        """Whether nothing has shown the path to be slow since then.
+
+        A probe that had no room adds nothing to those that had. One without an answer tells of the time at which it
+        began, not of that at which it was given up.
+        """
+        shown_at = max(self.measured_at, self.used_at) if self.probes else self.at
+        return shown_at < at or (self.is_dead and self.at == self.probed_at == at)
 
 
 def path_of(end: End, partner: Nic) -> Path:
