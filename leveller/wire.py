@@ -81,10 +81,10 @@ class FlowReport(msgspec.Struct, frozen=True, array_like=True):
 class JobReport(msgspec.Struct, frozen=True):
     """A job as one host sees it.
 
-    completed: iterations since `elapsed` seconds ago; `ideal`: seconds of one alone, None where not measured here, after
-    `measured` ones; `rate`: R, None where unknown; `user`: who runs it; `claimed`: the name that it asks for, where
-    `id` differs; `problem`: why no iteration is counted; `due`: its ideal time should be measured again; `overdue`: it
-    starves or pauses. The rest is from the jobs file.
+    completed: iterations since `elapsed` seconds ago; `ideal`: seconds of one alone, from `measured` ones, or None;
+    `rate`: R, None where unknown; `user`: who runs it; `claimed`: the name that it asks for, where `id` differs;
+    `problem`: why no iteration is counted; `due`: its ideal time should be measured again; `overdue`: it starves or
+    pauses. The rest is from the jobs file.
     """
 
     id: Name
@@ -152,9 +152,9 @@ class Marked(msgspec.Struct, tag="marked", frozen=True):
 
 
 class Query(msgspec.Struct, tag="query", frozen=True):
-    """A question of a command: "status", or "explain" with a job."""
+    """A question of a command: "status", "explain" with a job, or "suspend" or "resume", which also get the status."""
 
-    subject: Annotated[str, msgspec.Meta(pattern=r"^(status|explain)$")]
+    subject: Annotated[str, msgspec.Meta(pattern=r"^(status|explain|suspend|resume)$")]
     job: Annotated[str, msgspec.Meta(max_length=128)] = ""
 
 

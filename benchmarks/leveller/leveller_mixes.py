@@ -23,6 +23,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean, median
 
@@ -78,7 +79,7 @@ class TrainingJob:
         self.name = f"{master}:29500"
         torchrun = (cuda_torch.PYTHON if on_gpus else Path(sys.executable)).with_name("torchrun")
         arguments = ["cuda" if on_gpus else "cpu", int(drawn.send * TRUNKS[backend] / 8), drawn.compute]
-        arguments += [drawn.slow_steps, drawn.save_every, drawn.save_seconds, self._folder]
+        arguments += [drawn.slow_steps, drawn.save_every, drawn.save_seconds, str(self._folder)]
         self._launchers = []
         for node in range(2):
             command = [*THESEUS, "run", *([] if on_gpus else ["--replace-gloo"]), "--", torchrun, "--nnodes=2"]
@@ -109,7 +110,7 @@ class TrainingJob:
         self.await_steps(ALONE_STEPS + 1)
         self.hold()
         ends = self.ends()[-ALONE_STEPS:]
-        self.ideal = median(end - saving - before for (before, _), (end, saving) in zip(ends, ends[1:], strict=False))
+        self.ideal = median(end - saving - before for (before, _), (end, saving) in pairwise(ends))
 
     def rate(self, begin: float, end: float) -> float:
         """Returns R between two moments. A step across either counts in proportion, so that no stall is lost."""

@@ -6,11 +6,11 @@ import sys
 from collections.abc import Sequence
 from types import ModuleType
 
-from leveller.cli import agent, check, controller, explain, run, simulate, status
+from leveller.cli import agent, check, compare, controller, explain, run, simulate, status
 from theseus_common.command import new_app, run_app
 
 #: Modules of this folder with a function register(app).
-COMMANDS: tuple[ModuleType, ...] = (controller, agent, check, run, status, explain, simulate)
+COMMANDS: tuple[ModuleType, ...] = (controller, agent, check, run, status, explain, compare, simulate)
 
 app = new_app(
     "leveller", "Give jobs that share a network equal progress: run the controller and agents, and inspect them."

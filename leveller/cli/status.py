@@ -48,6 +48,8 @@ def jobs_table(found: dict[str, Any]) -> Table:
     numbers = ["R", "ideal", "flows", "weight"]
     table = table_of("job", *numbers, "levels", "hosts", numbers=numbers)
     table.title = f"{found['policy']}, {found['levels']} levels, round {found['rounds']}"
+    if found.get("suspended"):
+        table.title = f"no levels while leveller compare measures, round {found['rounds']}"
     for job in sorted(found["jobs"], key=lambda job: (job["rate"] is None, job["rate"])):
         table.add_row(
             job["job"],

@@ -155,7 +155,9 @@ class ControllerServer:
             query = await _receive_request(channel)
             if not isinstance(query, Query):
                 raise Refused("unexpected message from a command")
-            if query.subject == "status":
+            if query.subject in ("suspend", "resume"):
+                self.state.suspend(time.monotonic(), is_suspended=query.subject == "suspend")
+            if query.subject != "explain":
                 body: object = {**self.state.status(time.monotonic()), "round_seconds": self.round_seconds}
             else:
                 try:

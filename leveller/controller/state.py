@@ -26,6 +26,8 @@ __all__ = ["ControllerState", "Host", "flow_of"]
 
 #: Unchanged levels are repeated this seldom, since an agent marks all its flows again.
 _REPEAT_SECONDS = 1.0
+#: A suspension ends by itself, in case its command has died.
+_SUSPENDED_SECONDS = 10.0
 _UNKNOWN_RATE = "its rate is not known, so it stands in the middle between its turns at the top"
 
 
@@ -61,6 +63,8 @@ class ControllerState:
         self._names = JobNames()
         self._problems: dict[str, str] = {}
         self._rivals: dict[str, set[str]] = {}
+        self._completed: dict[str, int] = {}
+        self._suspended_until = -math.inf
         self._urgent: dict[str, str] = {}
         self._view = ClusterView(0.0, {}, [])
         self._levels = Levels(1, {})
@@ -103,6 +107,10 @@ class ControllerState:
         """Takes note of what could be enforced."""
         self.hosts[host].marked = marked
 
+    def suspend(self, now: float, *, is_suspended: bool) -> None:
+        """Puts all flows on one level for the next few seconds, or ends that."""
+        self._suspended_until = now + _SUSPENDED_SECONDS if is_suspended else -math.inf
+
     def rank(self, now: float) -> dict[str, LevelsMessage]:
         """Gives levels, and returns what is new for each host."""
         self.rounds += 1
@@ -119,12 +127,14 @@ class ControllerState:
             for flow in job.flows
         ]
         rivals = self._rivals = self._rivals if flows == self._view.flows else rivals_of(flows)
-        profiling = self._profile(merged, rivals, now)
+        self._completed = {name: job.completed for name, job in merged.items()}
+        is_suspended = now < self._suspended_until
+        profiling = frozenset[str]() if is_suspended else self._profile(merged, rivals, now)
         jobs = {name: _view_of(report, name in profiling) for name, report in merged.items()}
         self._view = ClusterView(now, jobs, flows)
         self._urgent = self._urgent_jobs(merged, rivals, now)
         urgent = {name: dataclasses.replace(jobs[name], rate=0.0) for name in self._urgent}
-        self._levels = self._policy.levels(ClusterView(now, jobs | urgent, flows))
+        self._levels = Levels(1, {}) if is_suspended else self._policy.levels(ClusterView(now, jobs | urgent, flows))
         return self._news(profiling, self._first(rivals), rivals)
 
     def _urgent_jobs(self, jobs: Mapping[str, JobReport], rivals: Mapping[str, set[str]], now: float) -> dict[str, str]:
@@ -213,6 +223,8 @@ class ControllerState:
                     "rate": job.rate,
                     "ideal": job.ideal,
                     "weight": job.weight,
+                    "completed": self._completed[name],
+                    "rivals": len(self._rivals.get(name, ())),
                     "profiling": job.profiling,
                     "flows": len(levels[name]),
                     "levels": sorted(set(levels[name])),
@@ -228,6 +240,8 @@ class ControllerState:
             "policy": self.policy,
             "levels": self._levels.count,
             "rounds": self.rounds,
+            "now": self._view.now,
+            "suspended": self._view.now < self._suspended_until,
             "jobs": jobs,
             "hosts": hosts,
         }
@@ -269,6 +283,8 @@ class ControllerState:
         }
 
     def _why(self, job: JobView, met: set[str]) -> str:
+        if self._view.now < self._suspended_until:
+            return "leveller compare has turned all levels off for a while"
         if job.profiling:
             return "it runs alone at the top for its ideal iteration time to be measured"
         if not met:

@@ -26,8 +26,8 @@ class Progress:
     """R of one job: the time that its steps would have taken alone, over the time that they took.
 
     While the job is *first*, above all jobs that it meets, nobody delays it. Its steps then show the ideal time, and
-    whatever else it does, such as an evaluation or a checkpoint, is its own time and no loss. A longer ideal time does not
-    change the past. A much shorter one does, because the old one may have been measured during a disturbance.
+    whatever else it does, such as an evaluation or a checkpoint, is its own time and no loss. A longer ideal time does
+    not change the past. A much shorter one does, because the old one may have been measured during a disturbance.
 
     ideal: holds until one is measured
     window: R forgets with this time constant, in seconds; None: one that follows the steps; infinite: never

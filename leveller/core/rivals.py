@@ -36,7 +36,7 @@ def first_jobs(flows: Sequence[Flow], levels: Levels) -> set[str]:
     first = {flow.job for flow in flows}
     for jobs in on_link.values():
         if len(jobs) > 1:
-            top, second, *_ = sorted(jobs, key=lambda job: -max(jobs[job]))  # noqa: B023  (used at once)
+            top, second, *_ = sorted(jobs, key=lambda job: -max(jobs[job]))
             first -= jobs.keys() - ({top} if min(jobs[top]) > max(jobs[second]) else set())
     return first
 

@@ -177,6 +177,13 @@ class TestController:
                 return any(flow["meets"] == {"fast": 0} and len(flow["path"]) >= 3 for flow in told["flows"])
 
             until(probed, "the path is not found")
+            marks = len(slow.lines())
+            comparing = Output(
+                bed, 0, leveller("compare", "-c", address, "--rounds", "2", "--seconds", "1.5"), tmp_path
+            )
+            assert comparing.process.wait(120) == 0, comparing.lines()
+            assert "with 95 % confidence" in comparing.lines()[-1]
+            assert [line.split()[-1] for line in slow.lines()[marks:]] == ["0", "40", "0", "40"]
             controller.process.send_signal(signal.SIGKILL)
             time.sleep(1)
             assert last_mark(slow) == "40"

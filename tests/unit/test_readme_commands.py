@@ -31,6 +31,7 @@ REPLACED = {
     "leveller controller --secret cluster.secret": "leveller controller --help",
     "leveller agent --secret cluster.secret --controller head-node": "leveller agent --help",
     "leveller status --secret cluster.secret --controller head-node": "leveller status --help",
+    "leveller compare --secret cluster.secret --controller head-node": "leveller compare --help",
     "leveller explain llama --secret cluster.secret --controller head-node": "leveller explain --help",
     # Without DeepSpeed's own all-reduce: it compiles for minutes, or waits forever for the lock of a killed run.
     DEEPSPEED: f"sed -i '/^import torch/a deepspeed.ops.__compatible_ops__.clear()' zero.py && {DEEPSPEED}",

@@ -340,8 +340,7 @@ class Causes:
         witnessed = sum(each.witnessed[far] for each in firm)
         if not witnessed or self._count_witnesses(end[1], excused.values()) < _WITNESSES:
             return False
-        # What led to the mark may be out of date.
-        if all(each.is_older_than(self._cases[nic].since) for other, each in slow.items() if other not in self.named):
+        if self._is_out_of_date(nic, slow):
             return False
         if not {host for host, _ in panel} <= {host for host, _ in excused} or self._is_shared_by_siblings(
             end, excused
@@ -356,6 +355,12 @@ class Causes:
             return True
         # Only flows can measure such a NIC, and only the host's other NICs can show that its ranks are fast.
         return self._paths.are_too_fast and self._has_fast_ranks(nic[0], marked) and witnessed > 1
+
+    def _is_out_of_date(self, nic: Nic, slow: Mapping[Nic, Reading]) -> bool:
+        """Whether all that tells against a NIC is older than its mark, so that it may have been repaired."""
+        return all(
+            each.is_older_than(self._cases[nic].since) for other, each in slow.items() if other not in self.named
+        )
 
     def _has_fast_ranks(self, host: int, marked: Collection[Nic]) -> bool:
         return self._shared and any(nic not in marked for nic in self._nics_of(host))

@@ -18,7 +18,7 @@ _NAMING = ("nic", "path")
 
 
 class Conclusions:
-    """found: the causes to report"""
+    """Filters the causes. `found` has those to report."""
 
     def __init__(self, paths: Paths) -> None:
         self._paths = paths

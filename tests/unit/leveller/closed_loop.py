@@ -41,35 +41,52 @@ def steady(compute: float, send: float, seed: int = 0, noise: float = 0.03):
     return lambda *_: (compute * chance.uniform(1 - noise, 1 + noise), send)
 
 
+class Cluster:
+    """Jobs under one agent and the controller, `state`. Without `levelled`, neither runs."""
+
+    def __init__(self, jobs: list[Job], *, levelled: bool = True) -> None:
+        self.jobs, self.now, self._poll_at = jobs, 0.0, 0.0 if levelled else math.inf
+        self._agent = AgentJobs({}, Marking(), 300.0)
+        self.state = ControllerState(Lazy(LowestRateFirst(6), None), Profiler())
+        self.state.join("host", 0.0)
+        self._flows = [FiveTuple("tcp", "10.0.0.1", port, "10.0.0.2", 9) for port in range(len(jobs))]
+        self._plans = [job.work(0, job.start) for job in jobs]
+        self._sends_at = [job.start + plan[0] for job, plan in zip(jobs, self._plans, strict=True)]
+        self._left = [plan[1] for plan in self._plans]
+
+    def run(self, seconds: float) -> None:
+        end = self.now + seconds
+        while (now := self.now) < end:
+            if now >= self._poll_at:
+                self._poll()
+            levels = {n: self._agent.ranked.get(self._flows[n], 0) for n, at in enumerate(self._sends_at) if at <= now}
+            served = [n for n, level in levels.items() if level == max(levels.values())]
+            ends = [now + self._left[n] * len(served) for n in served]
+            self.now = min(end, self._poll_at, *(at for at in self._sends_at if at > now), *ends)
+            for n in served:
+                self._left[n] -= (self.now - now) / len(served)
+                if self._left[n] < 1e-9:
+                    self._end_step(n)
+
+    def _poll(self) -> None:
+        agent, state, now = self._agent, self.state, self.now
+        agent.flows({str(n): {self._flows[n]: ("link",)} for n, job in enumerate(self.jobs) if job.start <= now})
+        state.report("host", agent.report(0, now), now)
+        for levels in state.rank(now).values():
+            agent.levels(levels, now)
+        for each in state.status(now)["jobs"]:
+            self.jobs[int(each["job"])].shown.append((now, each["rate"]))
+        self._poll_at = now + min(1.0, max(0.1, state.period / 4))
+
+    def _end_step(self, n: int) -> None:
+        job = self.jobs[n]
+        job.ends.append((self.now, sum(self._plans[n])))
+        if job.reports:
+            self._agent.iteration(str(n), len(job.ends), self.now)
+        self._plans[n] = job.work(len(job.ends), self.now)
+        self._sends_at[n], self._left[n] = self.now + self._plans[n][0], self._plans[n][1]
+
+
 def run(jobs: list[Job], seconds: float, *, levelled: bool = True) -> list[Job]:
-    agent, state = AgentJobs({}, Marking(), 300.0), ControllerState(Lazy(LowestRateFirst(6), None), Profiler())
-    state.join("host", 0.0)
-    flows = [FiveTuple("tcp", "10.0.0.1", port, "10.0.0.2", 9) for port in range(len(jobs))]
-    plans = [job.work(0, job.start) for job in jobs]
-    sends_at = [job.start + plan[0] for job, plan in zip(jobs, plans, strict=True)]
-    left = [plan[1] for plan in plans]
-    now, poll_at = 0.0, 0.0 if levelled else math.inf
-    while now < seconds:
-        if now >= poll_at:
-            agent.flows({str(n): {flows[n]: ("link",)} for n, job in enumerate(jobs) if job.start <= now})
-            state.report("host", agent.report(0, now), now)
-            for levels in state.rank(now).values():
-                agent.levels(levels, now)
-            for each in state.status(now)["jobs"]:
-                jobs[int(each["job"])].shown.append((now, each["rate"]))
-            poll_at = now + min(1.0, max(0.1, state.period / 4))
-        sending = {n: agent.ranked.get(flows[n], 0) for n, at in enumerate(sends_at) if at <= now}
-        served = [n for n, level in sending.items() if level == max(sending.values())]
-        later = min(
-            seconds, poll_at, *(at for at in sends_at if at > now), *(now + left[n] * len(served) for n in served)
-        )
-        for n in served:
-            left[n] -= (later - now) / len(served)
-            if left[n] < 1e-9:
-                jobs[n].ends.append((later, sum(plans[n])))
-                if jobs[n].reports:
-                    agent.iteration(str(n), len(jobs[n].ends), later)
-                plans[n] = jobs[n].work(len(jobs[n].ends), later)
-                sends_at[n], left[n] = later + plans[n][0], plans[n][1]
-        now = later
+    Cluster(jobs, levelled=levelled).run(seconds)
     return jobs

@@ -1,0 +1,63 @@
+"""`leveller compare` reports the gain that there is, and none where there is none."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from unit.leveller.closed_loop import Cluster, Job, run, steady
+
+from leveller.cli.compare import measure
+from leveller.cli.console import Failure
+from leveller.core.gain import Comparison, Round, compare
+
+
+def compared(jobs: list[Job]) -> Comparison:
+    cluster = Cluster(jobs)
+    cluster.run(60)
+
+    async def ask(subject):
+        if subject != "status":
+            cluster.state.suspend(cluster.now, is_suspended=subject == "suspend")
+        return cluster.state.status(cluster.now)
+
+    async def sleep(seconds):
+        cluster.run(seconds)
+
+    return asyncio.run(measure(ask, 5, None, sleep))
+
+
+def test_it_finds_the_gain_of_separate_runs() -> None:
+    def jobs() -> list[Job]:
+        return [Job(steady(0.1, 1.5)), Job(steady(0.9, 0.3)), Job(steady(0.2, 1.0))]
+
+    levelled, plain = (min(job.rate(60, 400) for job in run(jobs(), 400, levelled=each)) for each in (True, False))
+    found = compared(jobs())
+    assert found.worst.verdict == "gain" and found.worst.low < levelled / plain < found.worst.high
+    assert found.jobs["1"].verdict == "loss", "the job that was ahead pays"
+
+
+def test_it_finds_none_for_jobs_that_hardly_communicate() -> None:
+    assert compared([Job(steady(1.0, 0.01)), Job(steady(0.7, 0.01))]).worst.verdict == "none"
+
+
+def test_a_job_alone_is_refused() -> None:
+    with pytest.raises(Failure, match="shares a link with another"):
+        compared([Job(steady(1.0, 0.5))])
+
+
+def test_the_levels_return_without_the_command() -> None:
+    cluster = Cluster([Job(steady(0.5, 0.5)), Job(steady(0.5, 0.5))])
+    cluster.state.suspend(0.0, is_suspended=True)
+    told = []
+    for _ in range(2):
+        cluster.run(8)
+        told.append({key: cluster.state.status(0.0)[key] for key in ("suspended", "levels")})
+    assert told == [{"suspended": True, "levels": 1}, {"suspended": False, "levels": 6}]
+
+
+def test_the_interval_is_students_and_jobs_without_steps_are_left_out() -> None:
+    rounds = [Round({"a": speed, "gone": speed - 1}, {"a": 1.0, "gone": 1.0}) for speed in (1.0, 2.0, 4.0)]
+    found = compare(rounds, {"a": 1.0, "gone": 1.0})
+    assert found.left_out == ["gone"]
+    assert (found.worst.ratio, found.worst.high) == pytest.approx((2, 2 * 2 ** (4.303 / 3**0.5)), rel=0.01)
