@@ -110,7 +110,7 @@ class Reading:
         A probe that had no room adds nothing to those that had. One without an answer tells of the time at which it
         began, not of that at which it was given up.
         """
-        shown_at = max(self.measured_at, self.used_at) if self.probes else self.at
+        shown_at = min(self.at, max(self.measured_at, self.used_at)) if self.probes else self.at
         return shown_at < at or (self.is_dead and self.at == self.probed_at == at)
 
 
