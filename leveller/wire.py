@@ -124,6 +124,7 @@ class Levels(msgspec.Struct, tag="levels", frozen=True):
 
     first: the jobs that no other can delay; an earlier release's controller sends only `profiling`
     rivals: how many other jobs a job meets, if any
+    suspended: the levels are off, and what a job loses meanwhile is not to be repaid
     """
 
     number: Count
@@ -132,6 +133,7 @@ class Levels(msgspec.Struct, tag="levels", frozen=True):
     profiling: Annotated[list[Name], msgspec.Meta(max_length=MOST_JOBS)] = []
     first: Annotated[list[Name], msgspec.Meta(max_length=MOST_JOBS)] | None = None
     rivals: Annotated[dict[Name, Count], msgspec.Meta(max_length=MOST_JOBS)] = {}
+    suspended: bool = False
 
 
 class Refusal(msgspec.Struct, frozen=True):

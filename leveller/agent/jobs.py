@@ -180,6 +180,8 @@ class AgentJobs:
             if (rivals := levels.rivals.get(name, 0)) > job.rivals:
                 job.progress.meet_new_job()
             job.rivals = rivals
+            if levels.suspended:
+                job.progress.forget()
 
     def _report_of(self, name: str, now: float) -> JobReport:
         job, facts = self._jobs[name], self._jobs[name].facts

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import asdict
 from typing import Annotated, Any
 
@@ -15,10 +17,12 @@ from leveller.cli.console import Failure, out, say, table_of
 from leveller.cli.options import ControllerOption, SecretOption, ask
 from leveller.core.gain import Comparison, Gain, Round, compare
 
-#: The default phase, in ideal times of the slowest job and at least in seconds.
-_PHASE_STEPS, _LEAST_PHASE = 40, 30.0
-#: A phase begins after this share of its length, in which LEVELLER repays what jobs have lost without it.
-_SETTLING = 0.75
+#: The default phase, in steps of the slowest job and at least in seconds.
+_PHASE_STEPS, _LEAST_PHASE = 30, 30.0
+#: A phase begins after this share of its length, in which the jobs adapt.
+_SETTLING = 0.5
+#: Lengths and order are drawn, or a job's period or a drift would favour one side in every round.
+_JITTER = 0.25
 #: Each query keeps the levels off for longer than this (leveller/controller/state.py).
 _RENEW_SECONDS = 3.0
 _VERDICTS = {
@@ -27,8 +31,7 @@ _VERDICTS = {
     "none": "No gain was measured for the worst job",
 }
 
-#: Sends the query with this subject, and returns the controller's status.
-Asker = Callable[[str], Awaitable[dict[str, Any]]]
+Status = dict[str, Any]
 
 
 def register(app: typer.Typer) -> None:
@@ -41,7 +44,7 @@ def command(
     secret: SecretOption = None,
     rounds: Annotated[int, typer.Option(help="Rounds of one phase without levels and one with.", min=2, max=100)] = 5,
     seconds: Annotated[
-        float | None, typer.Option(help="Length of a phase; default: 40 steps of the slowest job.", min=1, max=86400)
+        float | None, typer.Option(help="Length of a phase; default: 30 steps of the slowest job.", min=1, max=86400)
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="As JSON.")] = False,
 ) -> None:
@@ -49,7 +52,7 @@ def command(
 
     The levels return within seconds if the command is interrupted.
     """
-    found = asyncio.run(measure(lambda subject: ask(controller, secret, subject), rounds, seconds))
+    found = asyncio.run(Trial(lambda subject: ask(controller, secret, subject)).run(rounds, seconds))
     if as_json:
         say(json.dumps({**asdict(found), "verdict": found.worst.verdict}, indent=1))
         return
@@ -57,49 +60,77 @@ def command(
     for job, gain in found.jobs.items():
         table.add_row(job, _in_words(gain))
     out.print(table)
-    if found.left_out:
-        say(f"Left out, for lack of steps in some phase or of an ideal time: {', '.join(found.left_out)}")
-    say(f"{_VERDICTS[found.worst.verdict]}: its progress rate is {_in_words(found.worst)}.")
+    say(f"{_VERDICTS[found.worst.verdict]}: its progress rate is {_in_words(found.worst)}, in {found.rounds} rounds.")
 
 
 def _in_words(gain: Gain) -> str:
     return f"{gain.ratio:.2f} times ({gain.low:.2f} to {gain.high:.2f} with 95 % confidence)"
 
 
-async def measure(
-    asker: Asker, rounds: int, seconds: float | None, sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
-) -> Comparison:
-    """Runs the rounds on the jobs that share links. Raises Failure or ValueError."""
-    status = await asker("status")
-    if "now" not in status:
-        raise Failure("this controller cannot turn its levels off: upgrade it")
-    ideals = {job["job"]: job["ideal"] for job in status["jobs"] if job["rivals"] and job["ideal"]}
-    if not ideals:
-        raise Failure("no job with an ideal time shares a link with another: see leveller status, and try again later")
-    length = seconds or max(_LEAST_PHASE, _PHASE_STEPS * max(ideals.values()))
-    print(f"{rounds} rounds take {2 * rounds * (1 + _SETTLING) * length / 60:.0f} minutes.", file=sys.stderr)
+class Trial:
+    """`ask` sends the query with a subject, and returns the controller's status."""
 
-    async def wait(subject: str, left: float) -> dict[str, Any]:
-        while True:
-            answer = await asker(subject)
-            if left <= 0:
-                return answer
-            await sleep(min(left, _RENEW_SECONDS))
+    def __init__(
+        self,
+        ask: Callable[[str], Awaitable[Status]],
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        seed: int | None = None,
+    ) -> None:
+        self._ask, self._sleep, self._random = ask, sleep, random.Random(seed)
+        self._worth: dict[str, float] = {}  # of each job's step; fixed, so that only speeds are compared
+
+    async def run(self, rounds: int, seconds: float | None) -> Comparison:
+        """Runs the rounds on the jobs that share links. Raises Failure or ValueError."""
+        status = await self._ask("status")
+        if "now" not in status:
+            raise Failure("this controller cannot turn its levels off: upgrade it")
+        if status["suspended"]:
+            raise Failure("another leveller compare has turned the levels off: wait for its end")
+        steps = [job["ideal"] / job["rate"] for job in status["jobs"] if job["rivals"] and job["ideal"] and job["rate"]]
+        if len(steps) < 2:
+            raise Failure("no job with a rate shares a link with another: see leveller status, and try again later")
+        length = seconds or max(_LEAST_PHASE, _PHASE_STEPS * max(steps))
+        print(f"{rounds} rounds take {2 * rounds * (1 + _SETTLING) * length / 60:.0f} minutes.", file=sys.stderr)
+        found = []
+        for number in range(1, rounds + 1):
+            try:
+                rates = {
+                    each: await self._phase(each, length) for each in self._random.sample(["resume", "suspend"], 2)
+                }
+            except Failure as error:
+                print(f"Round {number} of {rounds} is left out: {error}", file=sys.stderr)
+                await self._sleep(length)
+            else:
+                found.append(Round(rates["resume"], rates["suspend"]))
+                print(f"Round {number} of {rounds} is done.", file=sys.stderr)
+        with suppress(Failure):  # the levels return by themselves
+            await self._ask("resume")
+        return compare(found)
+
+    async def _phase(self, subject: str, length: float) -> dict[str, float]:
+        before = (await self._wait(subject, _SETTLING * length))[-1]
+        answers = await self._wait(subject, length * self._random.uniform(1 - _JITTER, 1 + _JITTER))
+        if any(each["suspended"] != (subject == "suspend") for each in answers):
+            raise Failure("the levels were not as this command had set them")
+        if answers[-1]["rounds"] <= before["rounds"]:
+            raise Failure("the controller has restarted, or polls too seldom for such short phases")
+        return self._rates(before, answers[-1])
+
+    async def _wait(self, subject: str, left: float) -> list[Status]:
+        answers = [await self._ask(subject)]
+        while left > 0:
+            await self._sleep(min(left, _RENEW_SECONDS))
             left -= _RENEW_SECONDS
+            answers.append(await self._ask(subject))
+        return answers
 
-    async def phase(subject: str) -> dict[str, float]:
-        return _speeds(await wait(subject, _SETTLING * length), await wait(subject, length))
-
-    found = []
-    for number in range(rounds):
-        plain = await phase("suspend")
-        found.append(Round(await phase("resume"), plain))
-        print(f"Round {number + 1} of {rounds} is done.", file=sys.stderr)
-    return compare(found, ideals)
-
-
-def _speeds(before: dict[str, Any], after: dict[str, Any]) -> dict[str, float]:
-    """Returns the steps per second of the jobs that share links."""
-    completed = {job["job"]: job["completed"] for job in before["jobs"] if job["rivals"]}
-    jobs = (job for job in after["jobs"] if job["job"] in completed)
-    return {job["job"]: (job["completed"] - completed[job["job"]]) / (after["now"] - before["now"]) for job in jobs}
+    def _rates(self, before: Status, after: Status) -> dict[str, float]:
+        """Returns R over weight of the jobs that share links. One that starves counts with half a step."""
+        completed = {job["job"]: job["completed"] for job in before["jobs"] if job["rivals"] and job["ideal"]}
+        rates = {}
+        for job in after["jobs"]:
+            name = job["job"]
+            if job["ideal"] and name in completed and (steps := job["completed"] - completed[name]) >= 0:
+                worth = self._worth.setdefault(name, job["ideal"] / job["weight"])
+                rates[name] = max(0.5, steps) * worth / (after["now"] - before["now"])
+        return rates

@@ -157,6 +157,7 @@ class ControllerServer:
                 raise Refused("unexpected message from a command")
             if query.subject in ("suspend", "resume"):
                 self.state.suspend(time.monotonic(), is_suspended=query.subject == "suspend")
+                self._hurry.set()
             if query.subject != "explain":
                 body: object = {**self.state.status(time.monotonic()), "round_seconds": self.round_seconds}
             else:

@@ -64,7 +64,7 @@ class ControllerState:
         self._problems: dict[str, str] = {}
         self._rivals: dict[str, set[str]] = {}
         self._completed: dict[str, int] = {}
-        self._suspended_until = -math.inf
+        self._suspended_until, self._is_suspended = -math.inf, False
         self._urgent: dict[str, str] = {}
         self._view = ClusterView(0.0, {}, [])
         self._levels = Levels(1, {})
@@ -128,13 +128,15 @@ class ControllerState:
         ]
         rivals = self._rivals = self._rivals if flows == self._view.flows else rivals_of(flows)
         self._completed = {name: job.completed for name, job in merged.items()}
-        is_suspended = now < self._suspended_until
-        profiling = frozenset[str]() if is_suspended else self._profile(merged, rivals, now)
+        self._is_suspended = now < self._suspended_until
+        profiling = frozenset[str]() if self._is_suspended else self._profile(merged, rivals, now)
         jobs = {name: _view_of(report, name in profiling) for name, report in merged.items()}
         self._view = ClusterView(now, jobs, flows)
         self._urgent = self._urgent_jobs(merged, rivals, now)
         urgent = {name: dataclasses.replace(jobs[name], rate=0.0) for name in self._urgent}
-        self._levels = Levels(1, {}) if is_suspended else self._policy.levels(ClusterView(now, jobs | urgent, flows))
+        self._levels = (
+            Levels(1, {}) if self._is_suspended else self._policy.levels(ClusterView(now, jobs | urgent, flows))
+        )
         return self._news(profiling, self._first(rivals), rivals)
 
     def _urgent_jobs(self, jobs: Mapping[str, JobReport], rivals: Mapping[str, set[str]], now: float) -> dict[str, str]:
@@ -171,6 +173,7 @@ class ControllerState:
                 [local for job, local in host.local_names.items() if job in profiling],
                 [local for job, local in host.local_names.items() if job in first],
                 {local: len(rivals[job]) for job, local in host.local_names.items() if rivals.get(job)},
+                self._is_suspended,
             )
             is_recent = host.pushed is not None and self._view.now < host.pushed_at + _REPEAT_SECONDS
             if host.pushed is None or host.pushed != (
@@ -241,7 +244,7 @@ class ControllerState:
             "levels": self._levels.count,
             "rounds": self.rounds,
             "now": self._view.now,
-            "suspended": self._view.now < self._suspended_until,
+            "suspended": self._is_suspended,
             "jobs": jobs,
             "hosts": hosts,
         }
@@ -283,7 +286,7 @@ class ControllerState:
         }
 
     def _why(self, job: JobView, met: set[str]) -> str:
-        if self._view.now < self._suspended_until:
+        if self._is_suspended:
             return "leveller compare has turned all levels off for a while"
         if job.profiling:
             return "it runs alone at the top for its ideal iteration time to be measured"

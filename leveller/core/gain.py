@@ -15,7 +15,7 @@ _T = (12.71, 4.31, 3.19, 2.78, 2.58, 2.45, 2.37, 2.31, 2.27, 2.23)
 
 
 class Round(NamedTuple):
-    """Each job's steps per second with levels and without."""
+    """Each job's progress rate over its weight, with levels and without. All are above 0."""
 
     levelled: Mapping[str, float]
     plain: Mapping[str, float]
@@ -39,30 +39,25 @@ class Gain:
 class Comparison:
     """Speeds with levels over those without: of each job, and `worst`, of the lowest progress rate.
 
-    left_out: the jobs that were missing or made no step in some phase, or have no ideal time
+    rounds: those in which several jobs were measured
     """
 
     jobs: dict[str, Gain]
     worst: Gain
-    left_out: list[str]
+    rounds: int
 
 
-def compare(rounds: Sequence[Round], ideals: Mapping[str, float]) -> Comparison:
-    """`rounds` are two or more. Raises ValueError if no job can be compared."""
-    phases = [phase for each in rounds for phase in each]
-    seen = {job for phase in phases for job in phase}
-    jobs = sorted(job for job in seen & ideals.keys() if all(phase.get(job, 0) > 0 for phase in phases))
-    if not jobs:
-        raise ValueError("no job made steps in all phases: compare while jobs run, or with longer phases (--seconds)")
-
-    def lowest(phase: Mapping[str, float]) -> float:
-        return min(phase[job] * ideals[job] for job in jobs)
-
-    return Comparison(
-        {job: _gain([each.levelled[job] / each.plain[job] for each in rounds]) for job in jobs},
-        _gain([lowest(each.levelled) / lowest(each.plain) for each in rounds]),
-        sorted(seen.difference(jobs)),
-    )
+def compare(rounds: Sequence[Round]) -> Comparison:
+    """Jobs may come and go, so a round counts for those in both of its phases. Raises ValueError for too few rounds."""
+    shared = [(each, jobs) for each in rounds if len(jobs := each.levelled.keys() & each.plain.keys()) > 1]
+    if len(shared) < 2:
+        raise ValueError("fewer than two rounds had several jobs on shared links: try again while such jobs run")
+    ratios: dict[str, list[float]] = {}
+    for each, jobs in shared:
+        for job in jobs:
+            ratios.setdefault(job, []).append(each.levelled[job] / each.plain[job])
+    worst = [min(each.levelled[job] for job in jobs) / min(each.plain[job] for job in jobs) for each, jobs in shared]
+    return Comparison({job: _gain(its) for job, its in sorted(ratios.items()) if its[1:]}, _gain(worst), len(shared))
 
 
 def _gain(ratios: Sequence[float]) -> Gain:

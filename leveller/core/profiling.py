@@ -19,6 +19,7 @@ class _Job:
     advances: int = 0
     has_asked: bool = False
     patience: float = 1.0  # in limits
+    abandoned_at: int = -1  # the iterations when it last got more
     completed: int = 0
 
 
@@ -84,7 +85,8 @@ class Profiler:
         if is_content or (completed - job.iterations >= self._iterations and job.advances >= 2):
             job.since, job.iterations, job.due = None, completed, self._next(now)
         elif now - job.since >= self._limit * job.patience:
-            job.patience = min(2 * job.patience, _MOST_PATIENCE)  # its strides may just be long
+            if completed > job.abandoned_at:  # it does not hang, so its strides may just be long
+                job.patience, job.abandoned_at = min(2 * job.patience, _MOST_PATIENCE), completed
             # It goes to the end of the queue: others may be waiting for the same links.
             job.since, job.iterations, job.due = None, completed, now + self._limit * self._random.uniform(0.5, 1.5)
 

@@ -11,8 +11,9 @@ __all__ = ["Progress"]
 
 #: The default window of R, in the job's own steps, and its least length in seconds.
 _WINDOW_STEPS, _LEAST_WINDOW = 15, 15.0
-#: When another job arrives, an R above this keeps only so many steps of its past.
-_AHEAD, _KEPT_STEPS = 0.8, 2
+#: When another job arrives, an R above this forgets its past.
+_AHEAD = 0.8
+_KEPT_STEPS = 2
 #: A job that pauses for this many seconds has no rate.
 _LONGEST_PAUSE = 600.0
 #: A step that has been first for this many ideal times is doing other work.
@@ -63,9 +64,12 @@ class Progress:
 
     def meet_new_job(self) -> None:
         """Forgets most of the past: a job that was alone would otherwise yield to the new one for a whole window."""
-        is_ahead = self._own + self._hindered * self._price > _AHEAD * self._spent
-        kept = _KEPT_STEPS * median(self._usual or [self._spent])
-        if self._window is None and is_ahead and self._spent > kept:
+        if self._window is None and self._own + self._hindered * self._price > _AHEAD * self._spent:
+            self.forget()
+
+    def forget(self) -> None:
+        """Keeps R, but lets the next steps outweigh all earlier ones."""
+        if self._usual and self._spent > (kept := _KEPT_STEPS * median(self._usual)):
             self._scale(kept / self._spent)
 
     def record(self, steps: int, now: float) -> None:

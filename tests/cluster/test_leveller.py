@@ -178,12 +178,12 @@ class TestController:
 
             until(probed, "the path is not found")
             marks = len(slow.lines())
-            comparing = Output(
-                bed, 0, leveller("compare", "-c", address, "--rounds", "2", "--seconds", "1.5"), tmp_path
-            )
+            words = ["compare", "-c", address, "--rounds", "3", "--seconds", "2"]
+            comparing = Output(bed, 0, leveller(*words), tmp_path)
             assert comparing.process.wait(120) == 0, comparing.lines()
-            assert "with 95 % confidence" in comparing.lines()[-1]
-            assert [line.split()[-1] for line in slow.lines()[marks:]] == ["0", "40", "0", "40"]
+            assert "with 95 % confidence" in " ".join(comparing.lines()[-2:])
+            assert "0" in [line.split()[-1] for line in slow.lines()[marks:]], "the levels were never off"
+            until(lambda: last_mark(slow) == "40", "the levels do not return")
             controller.process.send_signal(signal.SIGKILL)
             time.sleep(1)
             assert last_mark(slow) == "40"

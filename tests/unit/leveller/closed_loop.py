@@ -44,9 +44,9 @@ def steady(compute: float, send: float, seed: int = 0, noise: float = 0.03):
 class Cluster:
     """Jobs under one agent and the controller, `state`. Without `levelled`, neither runs."""
 
-    def __init__(self, jobs: list[Job], *, levelled: bool = True) -> None:
+    def __init__(self, jobs: list[Job], *, levelled: bool = True, window: float | None = None) -> None:
         self.jobs, self.now, self._poll_at = jobs, 0.0, 0.0 if levelled else math.inf
-        self._agent = AgentJobs({}, Marking(), 300.0)
+        self._agent = AgentJobs({}, Marking(), 300.0, window)
         self.state = ControllerState(Lazy(LowestRateFirst(6), None), Profiler())
         self.state.join("host", 0.0)
         self._flows = [FiveTuple("tcp", "10.0.0.1", port, "10.0.0.2", 9) for port in range(len(jobs))]
