@@ -1,13 +1,15 @@
-"""Holds back the name of a NIC or path while something nearby is slow for a reason that is not yet known.
+"""Holds back the name of a NIC or path while other faults nearby could have imitated it.
 
-The proofs in causes.py and slow_paths.py assume one fault at a time, and several together can imitate another for a
-while. So an operator hears a name once the conclusions explain all that is slow around it, or once its proof has stood
-for long. Plans avoid the part either way.
+The proofs in causes.py and slow_paths.py assume one fault at a time. A healthy part that several faults have made look
+slow usually regains its health within seconds, when plans try it again. So beside other trouble, an operator hears a
+name only once its proof has stood for a while. Plans avoid the part either way.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 
 from theseus_py.healing.blame import Nic
 from theseus_py.healing.causes import DOUBT_SECONDS, SURVEY_SECONDS, Cause
@@ -15,6 +17,15 @@ from theseus_py.healing.paths import AGAIN_SECONDS, Path, Paths, Reading
 
 _Part = tuple[Nic, ...]  # a NIC, or the two ends of a path
 _NAMING = ("nic", "path")
+#: How long a proof must stand beside other faults. While these are unexplained, it is DOUBT_SECONDS.
+_CONFIRM_SECONDS = 8.0
+
+
+@dataclass
+class _Held:
+    since: float
+    hosts: set[int]  # around it
+    health: float
 
 
 class Conclusions:
@@ -23,7 +34,7 @@ class Conclusions:
     def __init__(self, paths: Paths) -> None:
         self._paths = paths
         self._certain: set[_Part] = set()
-        self._held: dict[_Part, tuple[float, set[int]]] = {}  # since when, and the hosts around it
+        self._held: dict[_Part, _Held] = {}
         self.found: tuple[Cause, ...] = ()
 
     def inherit(self, nics: Iterable[Nic]) -> None:
@@ -36,17 +47,25 @@ class Conclusions:
 
     def update(self, now: float, causes: Collection[Cause], marked: Collection[Nic], slow: Collection[Path]) -> None:
         """Sets `found` from what the proofs have concluded. `slow` are the paths that are marked."""
-        proven = {each.nics for each in causes if each.kind in _NAMING}
-        new = proven - self._certain
+        proven = {each.nics: each.health for each in causes if each.kind in _NAMING}
+        new = proven.keys() - self._certain
         named = {part[0] for part in proven if len(part) == 1}
         troubled = self._troubled_hosts(now, named, marked, slow) if new else set()
-        waiting = {part: self._held.get(part) or (now, self._hosts_near(part)) for part in new} if troubled else {}
-        self._held = {
-            part: (since, hosts)
-            for part, (since, hosts) in waiting.items()
-            if now - since < DOUBT_SECONDS and not troubled.isdisjoint(hosts)
-        }
-        self._certain = proven - self._held.keys()
+        if unseen := new - self._held.keys():
+            faults = Counter(nic[0] for nic in (*marked, *(end for path in slow for end in path)))
+            for part in unseen:
+                hosts, own = self._hosts_near(part), Counter(nic[0] for nic in part)
+                if any(host in troubled or faults[host] > own[host] for host in hosts):
+                    self._held[part] = _Held(now, hosts, proven[part])
+        for part, held in list(self._held.items()):
+            if part in new and proven[part] > held.health:  # it may be recovering
+                held.since = now
+            limit = _CONFIRM_SECONDS if troubled.isdisjoint(held.hosts) else DOUBT_SECONDS
+            if part in new and now - held.since < limit:
+                held.health = proven[part]
+            else:
+                del self._held[part]
+        self._certain = proven.keys() - self._held.keys()
         self.found = tuple(each for each in causes if each.kind not in _NAMING or each.nics in self._certain)
 
     def _troubled_hosts(self, now: float, named: set[Nic], marked: Collection[Nic], slow: Collection[Path]) -> set[int]:

@@ -27,7 +27,7 @@ ONCE_FAILED = (
     *(7027, 8004, 8014, 8022, 9076, 9127, 9263, 9289, 9310, 31017, 31029, 31173, 31257, 40020, 41001, 41116),
     *(50058, 50119, 50409, 50570, 50641, 50767, 50787, 50875, 51062, 51171, 51193, 51571, 51639, 51647, 51841, 51852),
     *(52054, 52173, 52609, 53857, 53963, 54427, 54486, 54523, 70090, 100873, 101334, 102993, 103482, 107259),
-    108274,
+    *(107462, 108274, 110175),
 )
 RATES = (5e6, 25e6, 125e6, 3e9, 50e9)  # bytes per second: 40 Mbit/s to 400 Gbit/s
 
@@ -155,9 +155,12 @@ def test_a_name_waits_beside_unexplained_trouble_but_not_for_ever() -> None:
         conclusions.update(now, [nic], [(1, 0)], [])
         told.append(conclusions.found == (nic,))
     assert told == [False] * 20 + [True] * 10
-    explained = Conclusions(paths)
-    explained.update(30, [nic], [(1, 0)], [other])
-    assert explained.found == (nic,)
+    for slow, waits in (([other], 8), ([], 0)):
+        explained, told = Conclusions(paths if slow else Paths(np.ones((4, 2), dtype=int))), []
+        for now in range(30, 40):
+            explained.update(now, [nic], [(1, 0)], slow)
+            told.append(explained.found == (nic,))
+        assert told == [False] * waits + [True] * (10 - waits)
 
 
 @pytest.mark.parametrize("seed", range(3))
