@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import random
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import asdict
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
 
@@ -31,7 +32,14 @@ _VERDICTS = {
     "none": "No gain was measured for the worst job",
 }
 
+_SUBJECTS = ("suspend", "resume")
+
 Status = dict[str, Any]
+
+
+class _Phase(NamedTuple):
+    steps: dict[str, int]  # of the jobs that share links
+    seconds: float
 
 
 def register(app: typer.Typer) -> None:
@@ -91,30 +99,50 @@ class Trial:
             raise Failure("no job with a rate shares a link with another: see leveller status, and try again later")
         length = seconds or max(_LEAST_PHASE, _PHASE_STEPS * max(steps))
         print(f"{rounds} rounds take {2 * rounds * (1 + _SETTLING) * length / 60:.0f} minutes.", file=sys.stderr)
-        found = []
-        for number in range(1, rounds + 1):
-            try:
-                rates = {
-                    each: await self._phase(each, length) for each in self._random.sample(["resume", "suspend"], 2)
-                }
-            except Failure as error:
-                print(f"Round {number} of {rounds} is left out: {error}", file=sys.stderr)
-                await self._sleep(length)
-            else:
-                found.append(Round(rates["resume"], rates["suspend"]))
-                print(f"Round {number} of {rounds} is done.", file=sys.stderr)
-        with suppress(Failure):  # the levels return by themselves
-            await self._ask("resume")
-        return compare(found)
+        try:
+            return compare(await self._rounds(rounds, length))
+        finally:
+            with suppress(Failure):  # the levels return by themselves
+                await self._ask("resume")
 
-    async def _phase(self, subject: str, length: float) -> dict[str, float]:
+    async def _rounds(self, count: int, length: float) -> list[Round]:
+        orders = [_SUBJECTS if number % 2 else _SUBJECTS[::-1] for number in range(count)]
+        self._random.shuffle(orders)
+        found: list[Round] = []
+        for number, order in enumerate(orders, 1):
+            try:
+                phases = {subject: await self._phase(subject, length) for subject in order}
+            except Failure as error:
+                if len(found) + count - number < 2:
+                    raise
+                print(f"Round {number} of {count} is left out: {error}", file=sys.stderr)
+                await self._sleep(length if number < count else 0)
+            else:
+                found.append(self._round(phases["resume"], phases["suspend"]))
+                print(f"Round {number} of {count} is done.", file=sys.stderr)
+        return found
+
+    def _round(self, *phases: _Phase) -> Round:
+        """A job that makes steps in only one phase starves in the other, where it counts with half a step."""
+        moving = {job for phase in phases for job, steps in phase.steps.items() if steps}
+        levelled, plain = (
+            {
+                job: max(0.5, steps) * self._worth[job] / phase.seconds
+                for job, steps in phase.steps.items()
+                if job in moving
+            }
+            for phase in phases
+        )
+        return Round(levelled, plain)
+
+    async def _phase(self, subject: str, length: float) -> _Phase:
         before = (await self._wait(subject, _SETTLING * length))[-1]
         answers = await self._wait(subject, length * self._random.uniform(1 - _JITTER, 1 + _JITTER))
         if any(each["suspended"] != (subject == "suspend") for each in answers):
             raise Failure("the levels were not as this command had set them")
         if answers[-1]["rounds"] <= before["rounds"]:
             raise Failure("the controller has restarted, or polls too seldom for such short phases")
-        return self._rates(before, answers[-1])
+        return self._between(before, answers[-1])
 
     async def _wait(self, subject: str, left: float) -> list[Status]:
         answers = [await self._ask(subject)]
@@ -124,13 +152,11 @@ class Trial:
             answers.append(await self._ask(subject))
         return answers
 
-    def _rates(self, before: Status, after: Status) -> dict[str, float]:
-        """Returns R over weight of the jobs that share links. One that starves counts with half a step."""
-        completed = {job["job"]: job["completed"] for job in before["jobs"] if job["rivals"] and job["ideal"]}
-        rates = {}
-        for job in after["jobs"]:
-            name = job["job"]
-            if job["ideal"] and name in completed and (steps := job["completed"] - completed[name]) >= 0:
-                worth = self._worth.setdefault(name, job["ideal"] / job["weight"])
-                rates[name] = max(0.5, steps) * worth / (after["now"] - before["now"])
-        return rates
+    def _between(self, before: Status, after: Status) -> _Phase:
+        completed = {job["job"]: job["completed"] for job in before["jobs"] if job["rivals"]}
+        jobs = [
+            job for job in after["jobs"] if job["ideal"] and job["completed"] >= completed.get(job["job"], math.inf)
+        ]
+        self._worth = {job["job"]: job["ideal"] / job["weight"] for job in jobs} | self._worth
+        steps = {job["job"]: job["completed"] - completed[job["job"]] for job in jobs}
+        return _Phase(steps, after["now"] - before["now"])

@@ -52,12 +52,18 @@ def compare(rounds: Sequence[Round]) -> Comparison:
     shared = [(each, jobs) for each in rounds if len(jobs := each.levelled.keys() & each.plain.keys()) > 1]
     if len(shared) < 2:
         raise ValueError("fewer than two rounds had several jobs on shared links: try again while such jobs run")
-    ratios: dict[str, list[float]] = {}
+    seen: dict[str, list[tuple[float, float]]] = {}
     for each, jobs in shared:
         for job in jobs:
-            ratios.setdefault(job, []).append(each.levelled[job] / each.plain[job])
-    worst = [min(each.levelled[job] for job in jobs) / min(each.plain[job] for job in jobs) for each, jobs in shared]
-    return Comparison({job: _gain(its) for job, its in sorted(ratios.items()) if its[1:]}, _gain(worst), len(shared))
+            seen.setdefault(job, []).append((each.levelled[job], each.plain[job]))
+    # Each side's worst job is chosen by all rounds, or the side with more noise would lose.
+    levelled, plain = ({job: fmean(each[side] for each in its) for job, its in seen.items()} for side in range(2))
+    worst = [
+        each.levelled[min(jobs, key=levelled.__getitem__)] / each.plain[min(jobs, key=plain.__getitem__)]
+        for each, jobs in shared
+    ]
+    gains = {job: _gain([on / off for on, off in its]) for job, its in sorted(seen.items()) if its[1:]}
+    return Comparison(gains, _gain(worst), len(shared))
 
 
 def _gain(ratios: Sequence[float]) -> Gain:

@@ -16,6 +16,8 @@ from typing import Any
 import pytest
 from cluster.marking import lacking
 
+from benchmarks.leveller.deployment import Deployment
+from benchmarks.leveller.leveller_mixes import Drawn, TrainingJob
 from theseus_py.testbed import Testbed
 from theseus_py.testbed.bed import HostProcess
 
@@ -278,3 +280,16 @@ def test_jobs_over_rdma_get_the_classes_of_the_site(bed: Testbed, tmp_path: Path
     assert status(bed, tmp_path, address, "explain", "ahead")["refused"] == []
     assert selectors(plain) == {"5"}
     assert plain.file.read_text().count("THESEUS_IB_CLASSES") == 1
+
+
+@pytest.mark.slow
+def test_an_unchanged_job_needs_no_name_log_or_option(tmp_path: Path) -> None:
+    """`theseus run` draws another name on each host, and the program prints nothing."""
+    pytest.importorskip("torch")
+    with Testbed(2, 1, "1gbit", priorities=True) as bed, Deployment(bed, tmp_path) as deployed:
+        job = TrainingJob(bed, tmp_path, 0, Drawn(0.2, 0.01, 0, 1000, 0.0, 0.0), "host")
+        job.await_steps(6)
+        (shown,) = until(lambda: [each for each in deployed.status()["jobs"] if each["rate"]], "it has no rate")
+        assert (shown["job"], shown["hosts"]) == (job.name, ["host0", "host1"])
+        assert shown["ideal"] and shown["flows"] > 0
+        assert len(deployed.status()["jobs"]) == 1

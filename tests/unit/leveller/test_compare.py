@@ -45,6 +45,12 @@ def test_it_finds_none_for_jobs_that_hardly_communicate() -> None:
     assert compared([Job(steady(1.12, 0.001, noise=0)), Job(steady(0.7, 0.001, noise=0))]).worst.verdict == "none"
 
 
+def test_a_job_in_a_long_pause_does_not_hide_the_gain() -> None:
+    pausing = Job(lambda step, _: (1e6 if step == 15 else 0.5, 0.1))
+    found = compared([Job(steady(0.1, 1.5)), Job(steady(0.9, 0.3)), Job(steady(0.2, 1.0)), pausing])
+    assert sorted(found.jobs) == ["0", "1", "2"] and found.worst.ratio > 1.02
+
+
 def test_a_failed_query_costs_one_round() -> None:
     assert compared([Job(steady(1.0, 0.5)), Job(steady(0.7, 0.5))], fails_at=200).rounds == 4
 
