@@ -285,7 +285,6 @@ def test_jobs_over_rdma_get_the_classes_of_the_site(bed: Testbed, tmp_path: Path
 @pytest.mark.slow
 def test_an_unchanged_job_needs_no_name_log_or_option(tmp_path: Path) -> None:
     """`theseus run` draws another name on each host, and the program prints nothing."""
-    pytest.importorskip("torch")
     with Testbed(2, 1, "1gbit", priorities=True) as bed, Deployment(bed, tmp_path) as deployed:
         job = TrainingJob(bed, tmp_path, 0, Drawn(0.2, 0.01, 0, 1000, 0.0, 0.0), "host")
         job.await_steps(6)
