@@ -126,7 +126,9 @@ class ControllerState:
             for job in host.report.jobs
             for flow in job.flows
         ]
-        rivals = self._rivals = self._rivals if flows == self._view.flows else rivals_of(flows)
+        if flows != self._view.flows:
+            self._rivals = rivals_of(flows)
+        rivals = self._rivals
         self._completed = {name: job.completed for name, job in merged.items()}
         self._is_suspended = now < self._suspended_until
         profiling = frozenset[str]() if self._is_suspended else self._profile(merged, rivals, now)

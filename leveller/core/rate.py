@@ -49,6 +49,10 @@ class Progress:
         # The steps that other jobs may have delayed are credited apart, at the ideal time: this many, at this mean.
         self._hindered = self._price = 0.0
 
+    @property
+    def _credit(self) -> float:
+        return self._own + self._hindered * self._price
+
     def begin(self, now: float) -> None:
         """Starts counting at the end of a step."""
         self.started = self._end = now
@@ -64,7 +68,7 @@ class Progress:
 
     def meet_new_job(self) -> None:
         """Forgets most of the past: a job that was alone would otherwise yield to the new one for a whole window."""
-        if self._window is None and self._own + self._hindered * self._price > _AHEAD * self._spent:
+        if self._window is None and self._credit > _AHEAD * self._spent:
             self.forget()
 
     def forget(self) -> None:
@@ -92,7 +96,7 @@ class Progress:
         paused_until = self._paused_until(now, self._stride)
         if self.ideal.value is None or self._spent == 0 or paused_until - self._end > _LONGEST_PAUSE:
             return None
-        credit = self._own + self._hindered * self._price
+        credit = self._credit
         if_it_ended = (credit + self._stride * self.ideal.value) / (self._spent + max(0.0, now - paused_until))
         return min(1.0, credit / self._spent, if_it_ended)
 

@@ -195,6 +195,24 @@ class TestAgentJobs:
             jobs.iteration("b", step, 0.06 * ((step + 2) // 3))
         assert jobs.report(2, 0.6).jobs[0].ideal == pytest.approx(0.02)
 
+    def test_a_restart_from_a_checkpoint_loses_nothing(self) -> None:
+        """Steps that go back are done again, and counted again."""
+        jobs = self.jobs()
+        jobs.flows({"a": {}})
+        for step, now in ((0, 0.0), (1, 1.0), (2, 2.0), (3, 3.0), (1, 6.0), (2, 7.0)):
+            jobs.iteration("a", step, now)
+        assert jobs.report(1, 7.0).jobs[0].completed == 4
+
+    def test_a_step_said_twice_is_one(self) -> None:
+        """Eight ranks may each print it."""
+        jobs = self.jobs()
+        jobs.flows({"b": {ONE: ()}})
+        jobs.levels(Levels(jobs.report(1, 0.0).number, 2, [1], [], ["b"]), 0.0)
+        for step, now in ((1, 1.0), (1, 1.001), (2, 2.0), (2, 2.002), (3, 3.0)):
+            jobs.iteration("b", step, now)
+        (job,) = jobs.report(2, 3.0).jobs
+        assert (job.ideal, job.measured) == (pytest.approx(1.0), 2)
+
     def test_more_levels_than_marks(self) -> None:
         """The lowest levels share a mark; the highest keep theirs apart."""
         jobs = self.jobs()

@@ -77,7 +77,7 @@ class TestIdealTime:
 
     def test_leaves_out_the_unusual(self) -> None:
         """Warming up, evaluations and checkpoints are no iterations as others."""
-        assert ideal_of([30.0, 1.0, 1.0, 1.1, 12.0, 1.0, 1.05]).value == pytest.approx(1.0, abs=0.06)
+        assert ideal_of([30.0, 1.0, 1.0, 1.1, 12.0, 1.0, 1.05]).value == pytest.approx(1.05)
         assert ideal_of([1.0, 5.0]).value == 1.0
 
     def test_lengths_that_take_turns_count_alike(self) -> None:
