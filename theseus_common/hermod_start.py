@@ -15,7 +15,9 @@ from typing import Any
 
 from theseus_common.steps import steps
 
-__all__ = ["start"]
+__all__ = ["COMPARED_ROUNDS", "start"]
+
+COMPARED_ROUNDS = range(2, 101)
 
 
 class _Guard:
@@ -33,7 +35,7 @@ class _Guard:
                 dist = sys.modules["torch"].distributed
                 self._rank = str(dist.get_rank()) if dist.is_initialized() else os.environ.get("RANK", "0")
                 self._job = self._load()
-            self._say(self._job.after_step(optimizer))
+            self._say(*self._job.after_step(optimizer))
         except Exception as error:
             self._stop(error)
 
@@ -44,7 +46,7 @@ class _Guard:
             self._say("did nothing: no torch.optim optimizer has stepped outside torch.compile")
             return
         try:
-            self._say(self._job.finish())
+            self._say(*self._job.finish())
         except Exception as error:
             self._stop(error)
 
@@ -53,9 +55,10 @@ class _Guard:
         steps.observer = None
         _print(f"rank {self._rank} stopped looking for models: {type(error).__name__}: {error}")
 
-    def _say(self, text: str | None) -> None:
-        if text and self._rank == "0":
-            _print(text)
+    def _say(self, *texts: str | None) -> None:
+        for text in texts:
+            if text and self._rank == "0":
+                _print(text)
 
 
 def _print(text: str) -> None:

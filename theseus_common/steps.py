@@ -41,7 +41,12 @@ class Steps:
     @property
     def count(self) -> int:
         """0 if steps cannot be counted: a compiled optimizer and the replays of a CUDA graph run no hook."""
-        return self._explicit or (0 if self._is_incomplete else self._by_optimizers)
+        return self._explicit or self.by_optimizers
+
+    @property
+    def by_optimizers(self) -> int:
+        """The same without `add`, which a job may call on one rank alone."""
+        return 0 if self._is_incomplete else self._by_optimizers
 
     def add(self, count: int) -> None:
         """Counts steps that the program reports itself."""

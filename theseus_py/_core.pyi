@@ -296,7 +296,7 @@ class FlowPage:
     # pid, identity (host_identity() of its host), host (its name), rates (bytes per second by own rail; 0: not known),
     # nics (by rail: id, name, address, rate, backup, place)
     def head(self) -> dict[str, Any]: ...
-    def higher_levels(self) -> int: ...  # of LEVELLER, above the job's own
+    def priorities(self) -> dict[str, Any]: ...  # the fields of Priority in agent/recording/messages.py
     # Four uint64 for each row of read(): backlogged_bytes, backlogged_ns, rescued_bytes, suspect
     def counters(self) -> bytes: ...
     # One row for each (rail, peer NIC): identity and host of the peer, rail, nic, peer_nic, bytes (handed over),

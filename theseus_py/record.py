@@ -9,11 +9,12 @@ from typing import Literal
 
 import msgspec
 
+from theseus_common.gain import Gain
 from theseus_py.finding import Finding
 
 __all__ = [
-    "VERSION", "AnyLine", "Bandwidth", "End", "Event", "Header", "Host", "Hosts", "Nic", "Sample", "Schedule",
-    "Schedules", "Traffic",
+    "VERSION", "AnyLine", "Bandwidth", "End", "Event", "Header", "Host", "Hosts", "Nic", "Priorities", "Sample",
+    "Schedule", "Schedules", "Traffic",
 ]  # fmt: skip
 
 VERSION = 1
@@ -134,6 +135,21 @@ class Traffic(_Line, frozen=True):
     rows: tuple[Bandwidth, ...]
 
 
+class Priorities(_Line, frozen=True):
+    """The totals of the run so far, for a job that uses LEVELLER or Hermod.
+
+    ranked_seconds, top_seconds: for which the job had a level, and for which that was the highest
+    hermod: its traffic has had tags
+    hermod_gain: its speed with Hermod over that without, if it has compared them: the `ratio`, the `low` and `high`
+        end of its 95 % confidence interval, and the number of `rounds`
+    """
+
+    ranked_seconds: float = 0.0
+    top_seconds: float = 0.0
+    hermod: bool = False
+    hermod_gain: Gain | None = None
+
+
 class End(_Line, frozen=True):
     """The last rank of the writing host has ended.
 
@@ -145,4 +161,4 @@ class End(_Line, frozen=True):
     counted_steps: int = 0
 
 
-AnyLine = Header | Hosts | Event | Sample | Schedules | Traffic | End
+AnyLine = Header | Hosts | Event | Sample | Schedules | Traffic | Priorities | End

@@ -38,6 +38,16 @@ py::dict row_of(const FlowSnapshot& flow) {
   return row;
 }
 
+py::dict priorities_of(const FlowPageReader& page) {
+  const JobLevel level = page.job_level();
+  py::dict found("level"_a = level.level, "levels"_a = level.levels, "hermod"_a = page.has_coflows());
+  if (const CoflowGain gain = page.coflow_gain(); gain.rounds > 0) {
+    found["hermod_gain"] = py::dict("ratio"_a = gain.ratio / 1000.0, "low"_a = gain.low / 1000.0,
+                                    "high"_a = gain.high / 1000.0, "rounds"_a = gain.rounds);
+  }
+  return found;
+}
+
 py::list rows_of(const FlowPageReader& page) {
   py::list rows;
   const FlowPageReader::Contents contents = page.read();
@@ -117,7 +127,7 @@ void bind_flows(py::module_& module) {
            py::arg("fd"))
       .def("head", &head_of)
       .def("counters", &counters_of)
-      .def("higher_levels", &FlowPageReader::higher_levels)
+      .def("priorities", &priorities_of)
       .def("read", &rows_of);
   module.def("flow_page_fd", &flow_page_fd);
   module.def("nic_rate", &nic_rate, py::arg("host"), py::arg("rail"), py::arg("incoming"));

@@ -27,6 +27,7 @@ def _example_status() -> dict[str, Any]:
         attributes=[ones(hook="exogenous", values=[1])],
         processes=[ones(waits=[ones(bounds=[1], counts=[1, 1])])],
         nics=[ones()],
+        priority=ones(levels=2, hermod_gain=dict.fromkeys(("ratio", "low", "high"), 1)),
         findings=[ones()],
         event_counts={},
         monitor=None,

@@ -16,7 +16,7 @@ import typer
 
 from leveller.cli.console import Failure, out, say, table_of
 from leveller.cli.options import ControllerOption, SecretOption, ask
-from leveller.core.gain import Comparison, Gain, Round, compare
+from leveller.core.gain import Comparison, Round, compare
 
 #: The default phase, in steps of the slowest job and at least in seconds.
 _PHASE_STEPS, _LEAST_PHASE = 30, 30.0
@@ -66,13 +66,9 @@ def command(
         return
     table = table_of("job", "speed with LEVELLER over that without")
     for job, gain in found.jobs.items():
-        table.add_row(job, _in_words(gain))
+        table.add_row(job, gain.figures())
     out.print(table)
-    say(f"{_VERDICTS[found.worst.verdict]}: its progress rate is {_in_words(found.worst)}, in {found.rounds} rounds.")
-
-
-def _in_words(gain: Gain) -> str:
-    return f"{gain.ratio:.2f} times ({gain.low:.2f} to {gain.high:.2f} with 95 % confidence)"
+    say(f"{_VERDICTS[found.worst.verdict]}: its progress rate is {found.worst.figures()}, in {found.rounds} rounds.")
 
 
 class Trial:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from statistics import fmean, stdev
+from statistics import fmean
 from typing import NamedTuple
 
-__all__ = ["Comparison", "Gain", "Round", "compare"]
+from theseus_common.gain import Gain
 
-#: Student's t for a two-sided 95 %, by degrees of freedom from 1. The last one errs on the safe side for all others.
-_T = (12.71, 4.31, 3.19, 2.78, 2.58, 2.45, 2.37, 2.31, 2.27, 2.23)
+__all__ = ["Comparison", "Round", "compare"]
 
 
 class Round(NamedTuple):
@@ -19,20 +17,6 @@ class Round(NamedTuple):
 
     levelled: Mapping[str, float]
     plain: Mapping[str, float]
-
-
-@dataclass(frozen=True)
-class Gain:
-    """A ratio, and its 95 % confidence interval."""
-
-    ratio: float
-    low: float
-    high: float
-
-    @property
-    def verdict(self) -> str:
-        """`gain`, `loss`, or `none` if the interval allows both."""
-        return "gain" if self.low > 1 else "loss" if self.high < 1 else "none"
 
 
 @dataclass(frozen=True)
@@ -62,11 +46,5 @@ def compare(rounds: Sequence[Round]) -> Comparison:
         each.levelled[min(jobs, key=levelled.__getitem__)] / each.plain[min(jobs, key=plain.__getitem__)]
         for each, jobs in shared
     ]
-    gains = {job: _gain([on / off for on, off in its]) for job, its in sorted(seen.items()) if its[1:]}
-    return Comparison(gains, _gain(worst), len(shared))
-
-
-def _gain(ratios: Sequence[float]) -> Gain:
-    logs = [math.log(each) for each in ratios]
-    mean, margin = fmean(logs), _T[min(len(logs) - 1, len(_T)) - 1] * stdev(logs) / math.sqrt(len(logs))
-    return Gain(math.exp(mean), math.exp(mean - margin), math.exp(mean + margin))
+    gains = {job: Gain.of([on / off for on, off in its]) for job, its in sorted(seen.items()) if its[1:]}
+    return Comparison(gains, Gain.of(worst), len(shared))

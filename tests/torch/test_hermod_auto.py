@@ -6,7 +6,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -90,3 +90,37 @@ def test_every_rank_reports_its_error(monkeypatch, capsys):
 def test_it_must_see_the_calls():
     done = theseus_run("--hermod", "--watch", "true")
     assert done.returncode == 2 and "--hermod must see" in done.stderr
+
+
+@pytest.mark.parametrize("rounds", ["1", "101", "many"])
+def test_the_rounds_of_a_comparison_are_checked(rounds, monkeypatch):
+    from hermod.torch.auto.comparison import Comparison
+
+    assert theseus_run("--hermod-compare", rounds, "true").returncode == 2
+    monkeypatch.setenv("HERMOD_COMPARE", rounds)
+    with pytest.raises(ValueError, match=f"HERMOD_COMPARE is '{rounds}'; give a number of rounds from 2 to 100"):
+        Comparison()
+
+
+@pytest.mark.parametrize("ending", ["graph", "error", "exit"])
+def test_a_comparison_that_ends_early_leaves_hermod_on(ending, monkeypatch):
+    from hermod.torch.auto import comparison
+    from hermod.torch.auto.job import Job
+
+    monkeypatch.setenv("HERMOD_COMPARE", "5")
+    monkeypatch.setattr(comparison, "steps", steps := Mock(by_optimizers=0))
+    monkeypatch.setattr(comparison, "_core", core := Mock())
+    job, optimizer = Job(), Mock()
+    while core.suspend.call_args != call(True):
+        steps.by_optimizers += 1
+        job.after_step(optimizer)
+    if ending == "graph":
+        steps.by_optimizers = 0
+        assert "a CUDA graph" in job.after_step(optimizer)[1]
+    elif ending == "error":
+        monkeypatch.setattr(job, "_search", Mock(side_effect=KeyError))
+        with pytest.raises(KeyError):
+            job.after_step(Mock())
+    else:
+        assert "the job ended before two rounds were complete" in job.finish()[1]
+    assert core.suspend.call_args == call(False) and job.finish() == [None, None]

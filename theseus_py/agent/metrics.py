@@ -53,6 +53,7 @@ def families_of(status: dict[str, Any]) -> list[Metric]:
     members = status["members"]
     return [
         *_operator_families(status, named),
+        *_priority_families(status["priority"], named),
         *_communicator_families(status["communicators"], names, values),
         position,
         attributes,
@@ -114,6 +115,27 @@ def _operator_families(status: dict[str, Any], named: dict[str, str]) -> list[Me
         family(gauge, "theseus_record_failing", "1 while the job's record cannot be written", "",
                [("", bool(status["record_problem"]))]),
     ]  # fmt: skip
+
+
+def _priority_families(priority: dict[str, Any], named: dict[str, str]) -> list[Metric]:
+    """Returns the metrics of LEVELLER and Hermod. A level or a gain that does not exist has no value."""
+
+    def gauge(name: str, text: str, value: float | None) -> GaugeMetricFamily:
+        family = GaugeMetricFamily(name, text, labels=list(named))
+        if value is not None:
+            family.add_metric(list(named.values()), value)
+        return family
+
+    level, levels = (priority["level"], priority["levels"]) if priority["levels"] > 1 else (None, None)
+    gain = priority["hermod_gain"] or {}
+    return [
+        gauge("theseus_leveller_level", "The job's level on this host; 0 is the lowest", level),
+        gauge("theseus_leveller_levels", "Levels that LEVELLER has", levels),
+        gauge("theseus_hermod_tagging", "1 where the job's traffic has Hermod's tags", priority["hermod"]),
+        gauge("theseus_hermod_gain_ratio", "Measured speed with Hermod over that without", gain.get("ratio")),
+        gauge("theseus_hermod_gain_low_ratio", "Lower end of its 95 % confidence interval", gain.get("low")),
+        gauge("theseus_hermod_gain_high_ratio", "Upper end of that interval", gain.get("high")),
+    ]
 
 
 def _findings(status: dict[str, Any], named: dict[str, str]) -> Metric:

@@ -14,6 +14,7 @@ from typing import Annotated
 
 import typer
 
+from theseus_common.hermod_start import COMPARED_ROUNDS
 from theseus_py import AGENT_COMMAND, settings
 from theseus_py.cli.check import check_before_job
 from theseus_py.cli.console import Failure
@@ -68,6 +69,15 @@ def run(  # lizard forgives: its parameters are the command's options
     hermod: Annotated[
         bool, typer.Option("--hermod", help="Find a PyTorch job's model and groups, and send urgent traffic first.")
     ] = False,
+    hermod_compare: Annotated[
+        int | None,
+        typer.Option(
+            help="Like --hermod, but turn it off and on for so many rounds of about 20 steps, and print its gain.",
+            metavar="ROUNDS",
+            min=COMPARED_ROUNDS[0],
+            max=COMPARED_ROUNDS[-1],
+        ),
+    ] = None,
 ) -> None:
     """Run a program with Theseus' libnccl.so.2 loaded before any other NCCL.
 
@@ -85,8 +95,8 @@ def run(  # lizard forgives: its parameters are the command's options
         changes["THESEUS_REPLACE_GLOO"] = "1"
     if tune:
         changes["THESEUS_TUNE"] = "1"
-    if hermod:
-        changes |= _hermod_settings(environment, sees_calls=replace_gloo or chosen is drop_in_settings)
+    if hermod or hermod_compare:
+        changes |= _hermod_settings(environment, hermod_compare, sees_calls=replace_gloo or chosen is drop_in_settings)
     if no_healing:
         changes["THESEUS_HEALING"] = "off"
     if near_nics:
@@ -113,12 +123,12 @@ def _refuse_conflicts(*, net_plugin: bool, watch: bool, replace_gloo: bool, tune
         raise Failure("--no-healing leaves the net plugin out, so it excludes --net-plugin", exit_code=2)
 
 
-def _hermod_settings(environment: Mapping[str, str], *, sees_calls: bool) -> dict[str, str]:
+def _hermod_settings(environment: Mapping[str, str], rounds: int | None, *, sees_calls: bool) -> dict[str, str]:
     if not sees_calls:
         raise Failure("--hermod must see the program's calls, so it excludes --watch and --net-plugin", exit_code=2)
     if environment.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
         raise Failure("--hermod needs torch to load its extensions: unset TORCH_DEVICE_BACKEND_AUTOLOAD")
-    return {"HERMOD_AUTO": "1"}
+    return {"HERMOD_AUTO": "1"} | ({"HERMOD_COMPARE": str(rounds)} if rounds else {})
 
 
 def with_step_hook(python_path: str) -> str:

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 from rich.table import Table
 
+from theseus_common.gain import Gain
 from theseus_common.units import format_duration
 from theseus_py.cli import attr
 from theseus_py.cli.communicators import parts_of
@@ -103,8 +104,20 @@ def _fact_lines(found: dict[str, Any], of_job: bool) -> list[str]:
         more = f", and {len(names) - _SCHEDULES} more" if len(names) > _SCHEDULES else ""
         running = f", running {', '.join(names[:_SCHEDULES])}{more}" if names else ""
         lines.append(f"  communicators: {len(communicators)}{running}")
+    lines += _priority_lines(found.get("priority", {}))
     if found.get("record"):
         lines.append(f"  record: {found['record']}")
+    return lines
+
+
+def _priority_lines(priority: dict[str, Any]) -> list[str]:
+    from theseus_py.report.words import hermod
+
+    lines = []
+    if (highest := priority.get("levels", 1) - 1) > 0:
+        lines.append(f"  LEVELLER: level {priority['level']}, where {highest} is the highest")
+    if priority.get("hermod"):
+        lines.append(f"  Hermod: {hermod(priority['hermod_gain'] and Gain(**priority['hermod_gain']))}")
     return lines
 
 

@@ -21,6 +21,8 @@ def report_data(summary: Summary) -> dict[str, Any]:
     record, saving = summary.record, summary.saving
     steps = {"count": summary.steps, "seconds": summary.step_seconds, "estimated": not record.counted_steps}
     saved = {"seconds": saving.seconds, "at_least": saving.at_least, "unmeasured_faults": saving.unknown}
+    totals = record.priorities
+    ranked = {"ranked_seconds": totals.ranked_seconds, "top_seconds": totals.top_seconds}
     return {
         "version": VERSION,
         "job": record.job,
@@ -42,6 +44,8 @@ def report_data(summary: Summary) -> dict[str, Any]:
         "time_lost": summary.time_lost,
         "time_saved": saved if saving.counted else None,
         "waited_for": [{"rank": rank, "host": host, "seconds": seconds} for rank, host, seconds in summary.waited_for],
+        "leveller": ranked if totals.ranked_seconds else None,
+        "hermod": {"gain": msgspec.to_builtins(totals.hermod_gain)} if totals.hermod else None,
         "hosts": msgspec.to_builtins(list(record.hosts.values())),
         "schedules": msgspec.to_builtins(record.schedules),
         "events": msgspec.to_builtins(sorted(record.events, key=lambda event: event.time)),

@@ -71,6 +71,7 @@ def _main(summary: Summary) -> Html:
         _section("Step time" if summary.pace.counts_steps else "Time to send 1 GB from each host", chart_of(summary)),
         tag("div.pair", hosts, waits) if beside else join([hosts, waits]),
         *([_section("Bandwidth by communicator", _bandwidths(record.traffic))] if record.traffic else []),
+        *_priorities(summary),
         _section("Events", _events(summary)),
         _section("Schedules and libraries, as last used", _schedules(record.schedules)),
         tag(
@@ -95,6 +96,11 @@ def _time(summary: Summary) -> list[Html]:
     if explanations:
         parts.append(_table("explanations", (), [(each,) for each in explanations[:_MOST_ROWS]], len(explanations)))
     return [_section("Where the time went", join(parts))] if parts else []
+
+
+def _priorities(summary: Summary) -> list[Html]:
+    lines = [tag("p", tag("b", f"{name}: "), f"{text}.") for name, text in summary.priorities()]
+    return [_section("Priorities", join(lines))] if lines else []
 
 
 def _bandwidths(traffic: Sequence[Bandwidth]) -> Html:

@@ -8,7 +8,7 @@ import os
 import re
 from array import array
 from collections import defaultdict
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from pathlib import Path
 from typing import get_args
 
@@ -24,6 +24,7 @@ from theseus_py.record import (
     Header,
     Host,
     Hosts,
+    Priorities,
     Sample,
     Schedule,
     Schedules,
@@ -90,6 +91,7 @@ class Record:
     reruns: list[float] = field(default_factory=list)
     left_out: dict[str, tuple[int, int]] = field(default_factory=dict)
     torn: bool = False
+    priorities: Priorities = field(default_factory=lambda: Priorities(0.0))
 
 
 class Reader:
@@ -187,6 +189,8 @@ class Reader:
             self._take_sample(line)
         elif isinstance(line, Traffic):
             record.traffic = line.rows
+        elif isinstance(line, Priorities):
+            record.priorities = line
         elif isinstance(line, End):
             record.succeeded = line.succeeded
             self._take_count(max(line.counted_steps, record.counted_steps))
@@ -348,6 +352,9 @@ def _numbers_of(line: AnyLine) -> list[float]:
         return [line.speed or 0, line.rank or 0, (line.finding.cost or 0) if line.finding else 0]
     if isinstance(line, End):
         return [line.counted_steps]
+    if isinstance(line, Priorities):
+        gain = astuple(line.hermod_gain) if line.hermod_gain else ()
+        return [line.top_seconds, line.ranked_seconds - line.top_seconds, *gain]
     if isinstance(line, Traffic):
         return [each for row in line.rows for each in (row.ranks - 1, row.calls, row.bytes, row.seconds)]
     if isinstance(line, Hosts):

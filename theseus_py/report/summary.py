@@ -160,6 +160,17 @@ class Summary:
             f"{'ended' if record.ended else 'last heard of'} at {words.moment(record.end)}",
         ]
 
+    def priorities(self) -> list[tuple[str, str]]:
+        """What LEVELLER and Hermod did, each after its name."""
+        totals, said = self.record.priorities, []
+        if totals.ranked_seconds:
+            ranked = format_duration(totals.ranked_seconds)
+            top = words.percent(totals.top_seconds / totals.ranked_seconds)
+            said.append(("LEVELLER", f"the job had a level for {ranked}, and the highest in {top} of that"))
+        if totals.hermod:
+            said.append(("Hermod", words.hermod(totals.hermod_gain)))
+        return said
+
     def _slow_nics_text(self, kinds: Mapping[Any, int]) -> str:
         nics, healed = len(self.by_nic), sum(fault.healed is not None for fault in self.faults)
         is_explained = any(each.finding.explains_slow_paths for each in self.episodes)

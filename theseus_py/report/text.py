@@ -46,6 +46,8 @@ def text_of(summary: Summary) -> list[Text]:
         add("", "an estimate: a fixed plan without failover would wait for the slowest NIC")
     if step := summary.step_time():
         add("Step time", ", ".join(step))
+    for name, text in summary.priorities():
+        add(name, text)
     for row in sorted(record.traffic, key=lambda each: -each.seconds)[:_BANDWIDTHS]:
         if speed := bus_bandwidth(row):
             add("Bandwidth", f"{words.speed(speed)} in {words.name(row.collective)} on {words.communicator(row)}")

@@ -5,10 +5,13 @@ from __future__ import annotations
 import re
 import time
 
+from theseus_common.gain import Gain
 from theseus_common.units import format_rate
 from theseus_py.record import Bandwidth, Schedule
 
-__all__ = ["SHARED", "communicator", "count", "level", "moment", "name", "occasions", "percent", "said", "speed"]
+__all__ = [
+    "SHARED", "communicator", "count", "hermod", "level", "moment", "name", "occasions", "percent", "said", "speed",
+]  # fmt: skip
 
 SHARED = "other traffic shared it meanwhile, which may be the cause"
 _DATED = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC: (healed: )?")
@@ -52,6 +55,11 @@ def speed(bytes_a_second: float) -> str:
 def level(health: float | None) -> str:
     """How slow a NIC is."""
     return "slow" if health is None else "dead" if health == 0 else f"at {percent(health)} of its speed"
+
+
+def hermod(gain: Gain | None) -> str:
+    """What Hermod does for a job that uses it."""
+    return "the traffic is tagged; " + (gain.conclusion() if gain else "theseus run --hermod-compare measures the gain")
 
 
 def occasions(number: int, last: float) -> str:

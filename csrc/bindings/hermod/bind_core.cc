@@ -2,6 +2,8 @@
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
+#include <algorithm>
+#include <cmath>
 #include <optional>
 #include <string>
 
@@ -10,6 +12,7 @@
 #include "priority/marks.h"
 #include "ranks/priority/coflow.h"
 #include "ranks/priority/named_types.h"
+#include "transport/rail/flow_page.h"
 
 namespace py = pybind11;
 
@@ -26,6 +29,13 @@ void bind_name(const std::string& name, const std::optional<std::string>& type) 
   const Result<CoflowType> parsed = type.has_value() ? parse_coflow_type(*type) : CoflowType::None;
   if (!parsed.ok()) throw py::value_error(parsed.status().message());
   bind_coflow_by_name(name, *parsed);
+}
+
+void show_gain(double ratio, double low, double high, uint16_t rounds) {
+  const auto thousandths = [](double number) {
+    return static_cast<uint16_t>(std::lround(std::clamp(number * 1000, 0.0, double{UINT16_MAX})));
+  };
+  describe_coflow_gain({thousandths(ratio), thousandths(low), thousandths(high), rounds});
 }
 
 void bind_classes(py::module_& module) {
@@ -56,6 +66,8 @@ PYBIND11_MODULE(_core, module) {
   hermod::bind_classes(module);
   module.def("bind_name", &hermod::bind_name, py::arg("name"), py::arg("type"));
   module.def("step", &begin_iteration);
+  module.def("suspend", &suspend_coflows, py::arg("suspended"));
+  module.def("show_gain", &hermod::show_gain, py::arg("ratio"), py::arg("low"), py::arg("high"), py::arg("rounds"));
   module.def("configure", &hermod::configure, py::arg("micro_batches"), py::arg("layers"), py::arg("stages"),
              py::arg("classes"), py::arg("by_micro_batch"));
   module.def("by_type", [](uint64_t key) { return key_in(CoflowOrder::ByType, key); }, py::arg("key"));

@@ -23,6 +23,7 @@ constinit thread_local Thread thread;
 
 std::atomic<int32_t> iteration{0};
 std::atomic<bool> coflows_tagged{false};
+std::atomic<bool> coflows_suspended{false};
 
 // Requests read it atomically, so they never see half of a change.
 struct Layout {
@@ -32,13 +33,9 @@ struct Layout {
   uint8_t classes = kMaxClasses;
   CoflowOrder order = CoflowOrder::ByType;
 };
-struct JobLevel {
-  int32_t level = 0;
-  int32_t levels = 1;
-};
 std::atomic<Layout> layout{Layout{}};
 std::atomic<JobLevel> job_level{JobLevel{}};
-static_assert(std::atomic<Layout>::is_always_lock_free && std::atomic<JobLevel>::is_always_lock_free);
+static_assert(std::atomic<Layout>::is_always_lock_free);
 
 std::atomic<HandleLookup> handle_lookup{nullptr};
 
@@ -56,7 +53,7 @@ MarkedClasses marked_classes() {
   // Micro-batches that share bandwidth need no classes of their own.
   const int in_flight = now.order == CoflowOrder::ByType ? 1 : now.in_flight;
   const int levels = job_level.load(std::memory_order_relaxed).levels;
-  int classes = coflows_tagged.load(std::memory_order_relaxed) ? now.classes : 1;
+  int classes = coflows_in_use() && !coflows_suspended.load(std::memory_order_relaxed) ? now.classes : 1;
   // Folding keeps the right coflows apart, which spreading more classes over a short table would not.
   if (const int of_site = fabric_classes().count(); of_site > 0) {
     classes = std::min(classes, levels > 1 ? of_site / 2 : of_site);
@@ -95,6 +92,10 @@ void use_coflows() {
 
 bool coflows_in_use() { return coflows_tagged.load(std::memory_order_relaxed); }
 
+void suspend_coflows(bool suspended) {
+  if (coflows_suspended.exchange(suspended, std::memory_order_relaxed) != suspended) changed();
+}
+
 CoflowTag current_coflow() {
   const Thread& here = thread;
   CoflowTag tag = merged(here.place, here.tag);
@@ -125,7 +126,7 @@ Status configure_coflows(const PipelineShape& shape, int classes, CoflowOrder or
 
 void set_job_level(int level, int levels) {
   job_level.store({level, levels}, std::memory_order_relaxed);
-  describe_higher_levels(static_cast<uint32_t>(levels - 1 - level));
+  describe_job_level({level, levels});
   changed();
   use(priorities_set);
 }
@@ -145,8 +146,11 @@ Ranking::Ranking() : Ranking{priority_changes.load(std::memory_order_acquire), m
 Ranking::Ranking(uint32_t changes, const MarkedClasses& marked)
     : changes_(changes),
       job_level_(job_level.load(std::memory_order_relaxed).level),
+      suspended_(coflows_suspended.load(std::memory_order_relaxed)),
       order_(layout.load(std::memory_order_relaxed).order),
       classes_(marked.classes()) {
+  // Not at the first tag, which may precede the settings that name the page's host, or a fork.
+  if (coflows_in_use()) describe_coflows_in_use();
   for (int number = 0; number < classes_.count(); ++number) {
     marks_[static_cast<size_t>(number)] = marked.mark(job_level_, number);
     lowest_marks_[static_cast<size_t>(number)] = marked.mark(0, number);
@@ -154,6 +158,7 @@ Ranking::Ranking(uint32_t changes, const MarkedClasses& marked)
 }
 
 Urgency Ranking::of(uint64_t key) const {
+  if (suspended_) key = coflow_key({});
   return {.job = job_number(),
           .job_level = job_level_,
           .key = key_in(order_, key),

@@ -45,6 +45,8 @@ bool job_has_level();
 void use_coflows();
 // Whether any request of this process has had a tag.
 bool coflows_in_use();
+// While they are suspended, all requests rank like untagged ones. The job's level still applies.
+void suspend_coflows(bool suspended);
 
 // Increases whenever one of these settings changes, so that live connections can follow (Links::progress).
 extern std::atomic<uint32_t> priority_changes;
@@ -64,6 +66,7 @@ class Ranking {
 
   uint32_t changes_;
   int job_level_;
+  bool suspended_;
   CoflowOrder order_;
   CoflowClasses classes_;
   std::array<Mark, kMarks> marks_ = {}, lowest_marks_ = {};  // by class

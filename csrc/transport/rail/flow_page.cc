@@ -18,6 +18,8 @@ namespace theseus {
 namespace {
 
 constexpr const char* kFlowPageName = "a page of flow counters";
+// The reader is another process, and cannot write.
+static_assert(std::atomic<JobLevel>::is_always_lock_free && std::atomic<CoflowGain>::is_always_lock_free);
 
 void set_text(char (&to)[FlowCounters::kNameBytes], const std::string& text) {
   const size_t bytes = std::min(text.size(), FlowCounters::kNameBytes - 1);
@@ -119,8 +121,16 @@ void describe_rails(const std::vector<RailDescription>& rails) {
   page->rails.store(known, std::memory_order_release);
 }
 
-void describe_higher_levels(uint32_t levels) {
-  if (FlowPage* const page = table().page) page->higher_levels = levels;
+void describe_job_level(JobLevel level) {
+  if (FlowPage* const page = table().page) page->job_level = level;
+}
+
+void describe_coflows_in_use() {
+  if (FlowPage* const page = table().page) page->has_coflows = 1;
+}
+
+void describe_coflow_gain(CoflowGain gain) {
+  if (FlowPage* const page = table().page) page->coflow_gain = gain;
 }
 
 Result<FlowPageReader> FlowPageReader::open(int fd) {
@@ -150,6 +160,11 @@ FlowPageReader::Contents FlowPageReader::read() const {
   contents.flows.reserve(rows);
   for (uint32_t row = 0; row < rows; ++row) contents.flows.push_back(snapshot_of(page_->flows[row]));
   return contents;
+}
+
+JobLevel FlowPageReader::job_level() const {
+  const JobLevel read = page_->job_level;
+  return read.level >= 0 && read.level < read.levels ? read : JobLevel{};
 }
 
 std::vector<uint64_t> FlowPageReader::counters() const {

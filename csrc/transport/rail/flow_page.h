@@ -15,9 +15,23 @@
 
 namespace theseus {
 
+// The job's level from LEVELLER, 0 (lowest) to levels - 1. A job with one level is not ranked.
+struct JobLevel {
+  int32_t level = 0;
+  int32_t levels = 1;
+};
+
+// The job's speed with Hermod over that without, and its confidence interval, in thousandths. No rounds: not measured.
+struct CoflowGain {
+  uint16_t ratio = 0;
+  uint16_t low = 0;
+  uint16_t high = 0;
+  uint16_t rounds = 0;
+};
+
 struct FlowPage {
   static constexpr uint64_t kMagic = 0x31574f4c46454854;  // "THEFLOW1"
-  static constexpr uint32_t kVersion = 3;
+  static constexpr uint32_t kVersion = 4;
   static constexpr uint32_t kRows = 16384;
   static constexpr uint32_t kRails = 64;
 
@@ -25,9 +39,11 @@ struct FlowPage {
   uint32_t version;
   uint32_t row_bytes;
   uint32_t pid;
-  std::atomic<uint32_t> rows;               // in use
-  std::atomic<uint32_t> rails;              // of this process; 0: no data has crossed a network yet
-  std::atomic<uint32_t> higher_levels;      // of LEVELLER, above the job's own
+  std::atomic<uint32_t> rows;         // in use
+  std::atomic<uint32_t> rails;        // of this process; 0: no data has crossed a network yet
+  std::atomic<uint32_t> has_coflows;  // 1: a request of this process has had a tag
+  std::atomic<JobLevel> job_level;
+  std::atomic<CoflowGain> coflow_gain;
   char identity[FlowCounters::kNameBytes];  // host_identity(), in the form that its peers' rows have
   char host[FlowCounters::kNameBytes];
   struct Rail {
@@ -54,7 +70,9 @@ struct RailDescription {
 };
 // Says what rails this process has.
 void describe_rails(const std::vector<RailDescription>& rails);
-void describe_higher_levels(uint32_t levels);
+void describe_job_level(JobLevel level);
+void describe_coflows_in_use();
+void describe_coflow_gain(CoflowGain gain);
 // At most FlowCounters::kNameBytes - 1 bytes; different identities stay different.
 std::string shorten_identity(const std::string& identity);
 
@@ -76,7 +94,9 @@ class FlowPageReader {
   // What the agent needs in every window, without the strings. For each row: backlogged_bytes, backlogged_ns,
   // rescued_bytes and suspect.
   std::vector<uint64_t> counters() const;
-  uint32_t higher_levels() const { return page_->higher_levels; }
+  JobLevel job_level() const;
+  bool has_coflows() const { return page_->has_coflows != 0; }
+  CoflowGain coflow_gain() const { return page_->coflow_gain; }
 
  private:
   explicit FlowPageReader(ReadOnlyPage<FlowPage> page) : page_(std::move(page)) {}

@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from hermod import _core
 from hermod.tags import manual, runs_on_theseus
+from hermod.torch.auto.comparison import Comparison
 from hermod.torch.auto.light_watch import LightWatch
 from hermod.torch.auto.models import Model, find_models
 from hermod.torch.auto.objects import MESH, MODULE, STAGE, alive
@@ -45,9 +46,21 @@ class Job:
         self._models: weakref.WeakKeyDictionary[torch.nn.Module, _Shape] = weakref.WeakKeyDictionary()
         self._searches = self._waited = self._passes = 0
         self._found: _Found | None = None
+        self._comparison = Comparison()
 
-    def after_step(self, optimizer: Any) -> str | None:
-        """Returns what to tell the user, if anything."""
+    def after_step(self, optimizer: Any) -> list[str | None]:
+        """Returns what to tell the user. It is not called again once it has raised."""
+        try:
+            return [self._follow(optimizer), self._comparison.after_step()]
+        except Exception:
+            self._comparison.finish()
+            raise
+
+    def finish(self) -> list[str | None]:
+        """Returns the reports that are still due at the process's exit."""
+        return [self._configure(), self._comparison.finish()]
+
+    def _follow(self, optimizer: Any) -> str | None:
         if id(optimizer) not in self._optimizers and self._searches < _MOST_SEARCHES:
             self._optimizers[id(optimizer)] = optimizer
             self._searches += 1
@@ -57,9 +70,9 @@ class Job:
             return None
         # An optimizer that calls its base class comes here twice in a step. Compiled passes are never counted.
         self._waited += 1
-        return self.finish() if self._waited > 1 or any(each.passes for each in self._found.watches) else None
+        return self._configure() if self._waited > 1 or any(each.passes for each in self._found.watches) else None
 
-    def finish(self) -> str | None:
+    def _configure(self) -> str | None:
         """Sets the job's shape, and returns the report that is still due."""
         found, self._found, self._waited = self._found, None, 0
         if found is None:

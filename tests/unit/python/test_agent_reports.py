@@ -161,7 +161,7 @@ def test_prometheus_has_each_rank_and_schedule_once() -> None:
         "has_quorum": True, "leader": "a", "ranks": [], "schedules": [], "missing_plans": [],
         "communicators": communicators_of(reports, 6.0), "healing_lost": "", "host_name": "a", "nics": [],
         "processes": [], "event_counts": {}, "monitor": None, "steps": 0.0, "record_problem": "",
-        "findings": [], "steps_guessed": True,
+        "findings": [], "steps_guessed": True, "priority": {"levels": 1, "hermod": False, "hermod_gain": None},
     }  # fmt: skip
     families = families_of(status)
     assert len({family.name for family in families}) == len(families)

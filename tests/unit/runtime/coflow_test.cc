@@ -143,6 +143,23 @@ TEST(Slack, ACallYieldsUntilItIsWaitedFor) {
   set_job_level(0, 1);
 }
 
+TEST(Coflow, RanksAsIfUntaggedWhileSuspended) {
+  const Tagged tagged({.type = Ep});
+  const CoflowTag urgent{.iteration = 7, .type = Ep}, data{.iteration = 7, .layer = 1, .type = Dp};
+  const Ranking before;
+  suspend_coflows(true);
+  EXPECT_FALSE(before.current()) << "live connections must follow";
+  EXPECT_EQ(urgency_of(urgent), Urgency{.job = urgency_of(data).job});
+  EXPECT_EQ(urgency_of(data), urgency_of(urgent));
+  set_job_level(1, 2);
+  EXPECT_EQ(urgency_of(data).job_level, 1);
+  EXPECT_EQ(urgency_of(data).mark.priority, 40);
+  set_job_level(0, 1);
+  suspend_coflows(false);
+  EXPECT_LT(urgency_of(urgent).key, urgency_of(data).key);
+  EXPECT_GT(urgency_of(urgent).mark.priority, urgency_of(data).mark.priority);
+}
+
 TEST(Coflow, MarksFollowTheJobsLevelAndShape) {
   const Tagged tagged({.type = Ep});  // from here on requests count as tagged
   const CoflowTag first{.iteration = 0, .micro_batch = 0, .type = Ep}, data{.iteration = 0, .layer = 1, .type = Dp};

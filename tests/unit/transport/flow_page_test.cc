@@ -8,6 +8,7 @@
 
 #include <algorithm>
 #include <string>
+#include <utility>
 
 #include "base/os/fd.h"
 #include "bootstrap/interfaces.h"
@@ -21,10 +22,15 @@ FlowPageReader::Contents read_own_page() {
   return reader->read();
 }
 
-TEST(FlowPage, ShowsTheLevelsAboveTheJobs) {
-  for (const uint32_t levels : {3, 0}) {
-    describe_higher_levels(levels);
-    EXPECT_EQ(FlowPageReader::open(flow_page_fd())->higher_levels(), levels);
+TEST(FlowPage, ShowsTheJobsLevel) {
+  const auto shown = [](JobLevel level) {
+    describe_job_level(level);
+    const JobLevel read = FlowPageReader::open(flow_page_fd())->job_level();
+    return std::pair(read.level, read.levels);
+  };
+  EXPECT_EQ(shown({1, 4}), std::pair(1, 4));
+  for (const JobLevel corrupt : {JobLevel{4, 4}, JobLevel{-1, 4}, JobLevel{0, 0}}) {
+    EXPECT_EQ(shown(corrupt), std::pair(0, 1));
   }
 }
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
+from theseus_common.gain import Gain
 from theseus_py.finding import Finding
 from theseus_py.record import Host, Nic, Schedule
 
-__all__ = ["START", "Lines", "Mark", "Message", "Names", "Over", "Process", "Pulse", "Tell"]
+__all__ = ["START", "Lines", "Mark", "Message", "Names", "Over", "Priority", "Process", "Pulse", "Tell"]
 
 Mark = tuple[float, int]  # a line's place in the record (history.py)
 START: Mark = (0.0, 0)
@@ -27,6 +28,23 @@ class Process(msgspec.Struct, frozen=True, array_like=True):
     waiting: float = 0.0  # the share of that time
     is_profiled: bool = False  # `waiting` is the time in which its data waited for the network
     age: float = 0.0  # the seconds since the agent first saw the process
+
+
+class Priority(msgspec.Struct, frozen=True):
+    """What LEVELLER and Hermod do now."""
+
+    level: int = 0  # 0 is the lowest
+    levels: int = 1
+    hermod: bool = False  # the traffic has tags
+    hermod_gain: Gain | None = None
+
+    @property
+    def is_ranked(self) -> bool:
+        return self.levels > 1
+
+    @property
+    def is_below_top(self) -> bool:
+        return self.level < self.levels - 1
 
 
 class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -54,6 +72,7 @@ class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     gained: tuple[int, ...] = ()  # the ids of any host's slow NICs around which its detours or failover are faster
     failed_over: tuple[int, ...] = ()  # the ids of any host's slow NICs whose messages it resends over other rails
     partners: tuple[Host, ...] = ()  # the hosts of other jobs with which it shares a communicator
+    priority: Priority | None = None  # None: neither LEVELLER nor Hermod is in use
 
     @property
     def is_sending(self) -> bool:

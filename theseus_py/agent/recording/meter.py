@@ -8,13 +8,15 @@ from collections import Counter, deque
 from collections.abc import Iterable
 from typing import Any
 
+import msgspec
 import numpy as np
 
 from theseus_py import _core
 from theseus_py.agent.ipc.calls import CallWatch, Rank
 from theseus_py.agent.ipc.server import Client
 from theseus_py.agent.ipc.wire import Kind
-from theseus_py.agent.recording.messages import Process
+from theseus_py.agent.recording.messages import Priority, Process
+from theseus_py.agent.recording.priorities import joint_priority
 from theseus_py.agent.recording.steps import StepLearner
 from theseus_py.errors import TheseusError
 from theseus_py.healing.layout import NicInfo, inventory_of, nics_of
@@ -47,8 +49,8 @@ class _Flows:
         self.sent = self.backlogged = 0.0  # bytes per second, and the share of the time of the busiest flow
 
     @property
-    def has_low_level(self) -> bool:
-        return self._page is not None and self._page.higher_levels() > 0
+    def priority(self) -> Priority:
+        return Priority() if self._page is None else msgspec.convert(self._page.priorities(), Priority)
 
     def read(self, now: float) -> Counter[int]:
         """Returns the bytes sent since the last read, by NIC id."""
@@ -153,6 +155,7 @@ class Meter:
         self.spans = b""
         self.nics: tuple[NicInfo, ...] = ()
         self.sent = 0.0
+        self.priority = Priority()
         self.last_bytes: Counter[int] = Counter()  # by NIC id, what the last measurement has added
         self.last_resent: Counter[int] = Counter()  # as relief.Failover takes it
         self.steps: float | None = None
@@ -251,7 +254,9 @@ class Meter:
             for each in watched:
                 self.last_bytes.update(each.flows.read(now))
                 self.last_resent.update(each.flows.resent)
-        if any(each.flows.has_low_level for each in watched):
+        # A process may end right after it has measured Hermod's gain.
+        self.priority = joint_priority(each.flows.priority for each in (*watched, *self._left))
+        if self.priority.is_below_top:
             self._yields_until = now + _YIELD_SECONDS
         self._nic_bytes += self.last_bytes
         lists = [each.flows.nics for each in watched]

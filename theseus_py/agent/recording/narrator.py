@@ -18,10 +18,11 @@ from theseus_py.agent.hardware.judges.cluster import ClusterJudge
 from theseus_py.agent.recording.findings import FindingList
 from theseus_py.agent.recording.messages import Over, Pulse
 from theseus_py.agent.recording.network import Findings, NetworkEvents
+from theseus_py.agent.recording.priorities import PriorityTotals, joint_priority
 from theseus_py.agent.recording.roster import Change, Roster
 from theseus_py.agent.recording.samples import Budget, Sampler, Thinner
 from theseus_py.agent.recording.watchdog import Watchdog
-from theseus_py.record import AnyLine, Event, Host, Hosts, Nic, Sample, Schedule, Schedules
+from theseus_py.record import AnyLine, Event, Host, Hosts, Nic, Priorities, Sample, Schedule, Schedules
 
 __all__ = ["Narrator", "Troubles", "dated", "is_printed", "trouble_of"]
 
@@ -78,7 +79,7 @@ class Narrator:
         self.network = NetworkEvents()
         self.findings, self.watchdog = FindingList(), Watchdog()
         self._hardware = ClusterJudge()
-        self.sampler = Sampler()
+        self.sampler, self.priorities = Sampler(), PriorityTotals()
         self.recent: deque[Event] = deque(maxlen=_EVENTS_KEPT)
         self.counts: Counter[str] = Counter()  # of the events, by `what`
         self.hosts: tuple[Host, ...] = ()
@@ -157,6 +158,8 @@ class Narrator:
             self._unlisted.clear()
         elif isinstance(line, Schedules):
             self._schedules = line.schedules
+        elif isinstance(line, Priorities):
+            self.priorities.hear(line)
         elif isinstance(line, Event):
             self.recent.append(line)
             self.counts[line.what] += 1
@@ -206,6 +209,7 @@ class Narrator:
         if sample is not None:
             sample = msgspec.structs.replace(sample, counted_steps=self.outcome(()).counted_steps)
         self.watchdog.take(now, pulses)
+        self.priorities.add(time, max(seconds, 0.0), joint_priority(pulse.priority for pulse in pulses.values()))
         troubles = {(host, text) for host, pulse in pulses.items() for text in pulse.troubles}
         self.troubles.note({text for _, text in troubles}, now)
         if not writes:
@@ -219,6 +223,8 @@ class Narrator:
         busy, self._busy = self._busy, sum(bool(pulse.processes) for pulse in pulses.values())
         if self._busy < busy:  # that host's file is about to end
             lines += self.flush()
+        else:
+            lines += self.priorities.lines()
         events = [self._change(each) for each in changes if each.host in self.names]
         # A trouble of the whole job shows on every host.
         new = {text: host for host, text in sorted(troubles, reverse=True) if text not in self.troubles}
@@ -227,7 +233,8 @@ class Narrator:
 
     def flush(self) -> list[AnyLine]:
         """Returns the lines that are held back."""
-        return [*self._thinner.flush(), *self.sampler.traffic(self._sampled, is_last=True)]
+        totals = *self.sampler.traffic(self._sampled, is_last=True), *self.priorities.lines(is_last=True)
+        return [*self._thinner.flush(), *totals]
 
     def _change(self, change: Change) -> Event:
         host = self.names[change.host]

@@ -28,7 +28,7 @@ from theseus_py.agent.recording.file import RecordFile, new_path, shared_file
 from theseus_py.agent.recording.findings import low_priority_notes
 from theseus_py.agent.recording.history import History
 from theseus_py.agent.recording.in_use import avoids, healing_map, is_unjudged, schedules_of
-from theseus_py.agent.recording.messages import Lines, Mark, Message, Names, Over, Pulse, Tell
+from theseus_py.agent.recording.messages import Lines, Mark, Message, Names, Over, Priority, Pulse, Tell
 from theseus_py.agent.recording.meter import Meter
 from theseus_py.agent.recording.narrator import Narrator, Troubles, dated, is_printed, trouble_of
 from theseus_py.agent.recording.network import Findings, with_names
@@ -179,6 +179,7 @@ class Recorder:
             counted_steps=meter.counted_steps, failures=meter.failures, succeeded=meter.has_succeeded,
             spans=meter.spans, gained=gained, failed_over=failed_over,
             partners=tuple(host for each in clients for host in each.connected.partners),
+            priority=None if meter.priority == Priority() else meter.priority,
             file=self._file.path.name if self._is_open and self._file and not self._problem() else "",
         )  # fmt: skip
         self._send({*agent.members.voters, agent.host}, pulse)
@@ -535,6 +536,7 @@ class Recorder:
         # The log also has suspects, which plans avoid although they may be healthy.
         health = {each["id"]: each["health"] for each in found.slow}
         usual = found.rate or next((each.get("usual", 0.0) for each in found.slow), 0.0)
+        priority = msgspec.structs.replace(meter.priority, hermod_gain=self._narrator.priorities.written.hermod_gain)
         return {
             "host_name": self._own_name,
             "host_names": {host: self.name_of(host) for host in (self._agent.host, *self._addresses)},
@@ -556,6 +558,7 @@ class Recorder:
             "steps_per_second": meter.pace,
             "steps_guessed": not meter.counted_steps,
             "processes": meter.describe_ranks(),
+            "priority": msgspec.to_builtins(priority),
         }
 
 
