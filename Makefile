@@ -68,7 +68,7 @@ AARCH64_TESTS ?= kernels transport engines
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo demo-gpu finetune test test-slow test-scenarios test-all test-torch test-past-bugs real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
+.PHONY: help demo demo-gpu demo-papers finetune test test-slow test-scenarios test-all test-torch test-past-bugs real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -78,7 +78,10 @@ demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a jo
 
 demo-gpu: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## watch 2-D training through a slow NIC, with and without Theseus, on emulated GPUs; draws out/demo-gpu.png
 	@$(BIN)/python benchmarks/rigs/nccl_wheel.py $(REAL_NCCL) $(lastword $(NCCL_RELEASES))
-	@$(BIN)/python -m benchmarks.gpu.training_demo
+	@$(BIN)/python -m benchmarks.demos.training_demo
+
+demo-papers: $(VENV)/.dev build  ## two jobs share NICs, one NIC slows, and each paper's mechanism is added in turn; draws out/demo-papers.png
+	@$(BIN)/python -m benchmarks.demos.papers_demo
 
 finetune: $(VENV)/.finetune build  ## fine-tune distilgpt2 over virtual hosts while a NIC gets slow (FINETUNE_ARGS=--help)
 	@$(BIN)/python examples/08_finetune/run.py $(FINETUNE_ARGS)

@@ -1,4 +1,4 @@
-"""The training graph of hermod_train.py's own run: the same computations and coflows in the same order."""
+"""The training graph of a plan's program: the same computations and coflows in the same order."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ class _Builder:
         self._arrivals: dict[tuple[int, int, str, int], int] = {}
         # (layer, rank) -> what the group of each of its buckets does last.
         self._buckets: dict[tuple[int, int], dict[Kind | str, int]] = {}
+        # Under DDP, rank -> its last all-reduce.
+        self._all_reduces: dict[int, int] = {}
 
     def run(self, iterations: int) -> None:
         """Adds whole iterations, and the first micro-batch of the next one."""
@@ -53,6 +55,9 @@ class _Builder:
                 self._forward(stage, at, layer)
             else:
                 self._backward(stage, at, layer)
+        if self.plan.zero == 0 and way == "backward" and self.plan.reduces(micro_batch):
+            for rank in self._ranks(stage):
+                self._last[rank] += (self._all_reduces[rank],)
         onward = stage + (1 if way == "forward" else -1)
         if 0 <= onward < self.plan.stages:
             for rank in self._ranks(stage):
@@ -65,7 +70,7 @@ class _Builder:
 
     def _forward(self, stage: int, at: tuple[int, int], layer: int) -> None:
         for rank in self._ranks(stage):
-            if at[1] == 0 and at[0] > 0:
+            if at[1] == 0 and at[0] > 0 and self.plan.zero:
                 self._last[rank] += tuple(self._buckets[layer, rank].values())
         for _ in ("dispatch", "combine"):
             self._compute(stage, at, layer, False)
@@ -79,10 +84,13 @@ class _Builder:
         ):
             self._all_to_all(stage, at, layer, True)
             self._compute(stage, at, layer, True)
-            if plan.reduces(at[1]):
-                for group in groups:
-                    if plan.stage(group[0]) == stage:
-                        self._reduce(name, group, size, at, layer)
+            for group in groups if plan.zero else plan.replica_groups():
+                if plan.stage(group[0]) != stage or not plan.reduces(at[1]):
+                    continue
+                if plan.zero:
+                    self._reduce(name, group, size, at, layer)
+                else:
+                    self._all_reduce(group, size, at, layer)
 
     def _compute(self, stage: int, at: tuple[int, int], layer: int, backward: bool) -> None:
         seconds = self.plan.seconds / 2 * (2 if backward else 1)
@@ -99,6 +107,13 @@ class _Builder:
                 done = self._coflow(Kind.EP, tuple(group), at, layer, backward, flows, after)
                 for rank in group:
                     self._last[rank] = (done,)
+
+    def _all_reduce(self, group: Sequence[int], size: int, at: tuple[int, int], layer: int) -> None:
+        after = {index for rank in group for index in self._last[rank]}
+        after |= {self._all_reduces[rank] for rank in group if rank in self._all_reduces}
+        flows = _everybody(group, 2 * size // len(group))
+        done = self._coflow(Kind.DP, tuple(group), at, layer, True, flows, tuple(sorted(after)))
+        self._all_reduces |= dict.fromkeys(group, done)
 
     def _reduce(self, name: str, group: Sequence[int], size: int, at: tuple[int, int], layer: int) -> None:
         """Gradients are reduce-scattered; after the last micro-batch's, the parameters are gathered."""

@@ -22,6 +22,7 @@ class Plan:
     Sizes are bytes that one rank sends. Seconds are a GPU's, for one layer and micro-batch forward; backward it takes
     twice as long. `zero` is the ZeRO stage: 2 shards gradients, so that each micro-batch's are reduce-scattered; with 1
     they are added up first, and reduce-scattered once. Either way the parameters are all-gathered after the update.
+    With 0, DDP all-reduces both kinds among the replicas in the last backward pass, which waits for them at its end.
     """
 
     stages: int = 2

@@ -11,19 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from benchmarks.rigs.endless_job import start_logged
 from benchmarks.rigs.machine import ROOT
 from theseus_py.testbed import Testbed
 from theseus_py.testbed.bed import HostProcess
 
-__all__ = ["Deployment", "start_logged"]
-
-
-def start_logged(
-    bed: Testbed, host: int, command: Sequence[str], environment: dict[str, str], log: Path
-) -> HostProcess:
-    """Starts a process on a host, with its output in a file."""
-    with log.open("w") as output:
-        return bed.start(host, command, environment=environment, stdout=output.fileno(), stderr=output.fileno())
+__all__ = ["Deployment"]
 
 
 class Deployment:

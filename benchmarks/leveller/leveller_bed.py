@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from benchmarks.leveller.deployment import Deployment, start_logged
+from benchmarks.leveller.deployment import Deployment
 from benchmarks.rigs import real_nccl
+from benchmarks.rigs.endless_job import start_logged
 from leveller.core.ideal import typical
 from theseus_py.testbed import Testbed
 from theseus_py.testbed.job import rank_environments

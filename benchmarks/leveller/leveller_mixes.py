@@ -21,7 +21,7 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -30,18 +30,16 @@ from statistics import fmean, median
 import numpy as np
 
 from benchmarks.harness import Result, describe, finish, in_words, parser, table
-from benchmarks.leveller.deployment import Deployment, start_logged
-from benchmarks.rigs import cuda_torch, real_nccl, training
-from benchmarks.rigs.cluster import THESEUS
+from benchmarks.leveller.deployment import Deployment
+from benchmarks.rigs.endless_job import EndlessJob, Launch, lacking
 from leveller.sim import examples
 from leveller.sim.optimum import best
-from theseus_py.testbed import Testbed, missing
+from theseus_py.testbed import Testbed
 
 TRUNKS = {"host": 50e6, "nccl": 10e6}  # bits per second; emulated GPUs are slow
 SETTLING_STEPS, ALONE_STEPS, SLOW_STEPS = 30, 6, 12
 NO_HARM, TRUE_WITHIN, NEAR = 0.97, 0.10, 0.95
-_PROGRAM = Path(__file__).with_name("training_job.py")
-_STATUS_SECONDS, _PATIENCE = 5.0, 600.0
+_STATUS_SECONDS = 5.0
 
 
 @dataclass(frozen=True)
@@ -68,73 +66,27 @@ def draw(seed: int) -> list[Drawn]:
     return jobs
 
 
-class TrainingJob:
-    """One launcher on each of two hosts."""
+class TrainingJob(EndlessJob):
+    """A drawn job on two hosts."""
 
     def __init__(self, bed: Testbed, folder: Path, number: int, drawn: Drawn, backend: str) -> None:
-        self.drawn, self.ideal, self._folder = drawn, 0.0, folder / f"job{number}"
-        self._folder.mkdir()
-        (self._folder / "ends").touch()
-        master, on_gpus = bed.shape.management_address(2 * number), backend == "nccl"
-        self.name = f"{master}:29500"
-        torchrun = (cuda_torch.PYTHON if on_gpus else Path(sys.executable)).with_name("torchrun")
-        arguments = ["cuda" if on_gpus else "cpu", int(drawn.send * TRUNKS[backend] / 8), drawn.compute]
-        arguments += [drawn.slow_steps, drawn.save_every, drawn.save_seconds, str(self._folder)]
-        self._launchers = []
-        for node in range(2):
-            command = [*THESEUS, "run", *([] if on_gpus else ["--replace-gloo"]), "--", torchrun, "--nnodes=2"]
-            command += [f"--node-rank={node}", f"--master-addr={master}", _PROGRAM, *arguments]
-            host, state = 2 * number + node, self._folder / f"host{node}"
-            environment = _environment(bed, host, state, on_gpus=on_gpus)
-            self._launchers.append(start_logged(bed, host, list(map(str, command)), environment, state / "log"))
-
-    def ends(self) -> list[tuple[float, float]]:
-        """Returns when each step ended, and how long its checkpoint took. Raises RuntimeError if the job has ended."""
-        if any(each.poll() is not None for each in self._launchers):
-            raise RuntimeError(f"a job has ended: see {self._folder}")
-        lines = (self._folder / "ends").read_text().split("\n")[:-1]
-        return [(float(end), float(saving)) for end, saving in map(str.split, lines)]
-
-    def await_steps(self, count: int) -> None:
-        """Waits for so many further steps."""
-        goal = len(self.ends()) + count
-        _until(lambda: len(self.ends()) >= goal, f"{self._folder} does not get on")
-
-    def hold(self) -> None:
-        """Lets no further step begin."""
-        (self._folder / "hold").touch()
+        self.drawn, self.ideal = drawn, 0.0
+        program = ["endless_ddp", int(drawn.send * TRUNKS[backend] / 8), drawn.compute]
+        program += [drawn.slow_steps, drawn.save_every, drawn.save_seconds]
+        super().__init__(bed, folder / f"job{number}", Launch([2 * number, 2 * number + 1], backend), program)
 
     def measure_alone(self) -> None:
         """Measures the ideal time, while all other jobs are held."""
-        (self._folder / "hold").unlink()
+        self.release()
         self.await_steps(ALONE_STEPS + 1)
         self.hold()
-        ends = self.ends()[-ALONE_STEPS:]
-        self.ideal = median(end - saving - before for (before, _), (end, saving) in pairwise(ends))
+        self.ideal = median(end.time - end.saving - before.time for before, end in pairwise(self.ends()[-ALONE_STEPS:]))
 
     def rate(self, begin: float, end: float) -> float:
         """Returns R between two moments. A step across either counts in proportion, so that no stall is lost."""
-        ends, savings = np.array(self.ends()).T
+        ends, savings, _ = np.array(self.ends()).T
         done = np.interp([begin, end], ends, np.cumsum(self.ideal + savings))
         return float(done[1] - done[0]) / (end - begin)
-
-
-def _environment(bed: Testbed, host: int, state: Path, *, on_gpus: bool) -> dict[str, str]:
-    """Only what tells the virtual hosts apart, and keeps data off their management network."""
-    state.mkdir(0o700)
-    nics = bed.shape.interfaces()
-    if on_gpus:
-        return training.environment_of(real_nccl.release(), state, host, nics)
-    own = {"THESEUS_RECORD_DIR": str(state / "records"), "THESEUS_STATE_DIR": str(state)}
-    return training.inherited() | own | {"GLOO_SOCKET_IFNAME": ",".join(nics)}
-
-
-def _until(condition: Callable[[], bool], failure: str) -> None:
-    deadline = time.monotonic() + _PATIENCE
-    while not condition():
-        if time.monotonic() > deadline:
-            raise RuntimeError(failure)
-        time.sleep(0.1)
 
 
 @dataclass(frozen=True)
@@ -212,7 +164,7 @@ def main() -> int:
     made.add_argument("--seeds", nargs="+", type=int, help="of the mixes; default: 1 to 20, or one with --quick")
     made.add_argument("--window", type=float, help="seconds that rates are measured over: 60, or 15 with --quick")
     given = made.parse_args()
-    if reason := training.lacking() if given.backend == "nccl" else next(iter(missing()), None):
+    if reason := lacking(given.backend):
         print(reason)
         return 2
     machine, window = describe(), given.window or (15.0 if given.quick else 60.0)

@@ -9,11 +9,13 @@ import contextlib
 import os
 import signal
 import sys
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.harness import Result, describe, finish, in_words, parser
+from benchmarks.rigs.steps import Step
 from benchmarks.rigs.training import THESEUS_RUN, Training, lacking, script_of
 from benchmarks.scoreboard.board import NIC_RATE, ROWS, WARM_UP, Row
 from benchmarks.scoreboard.jobs import NEAR_NCCL
@@ -36,7 +38,9 @@ class Turn(NamedTuple):
     others: float
 
 
-class _Job:
+class PausedJob:
+    """A job that runs only in its turns."""
+
     def __init__(self, job: Training, row: Row, launcher: list[str]) -> None:
         self._job, self._program = job, replace(row.program, steps=1000)
         job.on_gpus(script_of(self._program), launcher, row.flops)
@@ -54,20 +58,30 @@ class _Job:
                     found[int(folder.name)] = is_agent, ticks / os.sysconf("SC_CLK_TCK")
         return found
 
+    def steps(self) -> list[Step]:
+        """Returns those so far."""
+        return self._job.steps(self._program)
+
+    def output(self) -> list[str]:
+        """Returns the lines that its hosts have printed."""
+        return [line for _, line in self._job.lines]
+
     def signal(self, number: int) -> None:
+        """Signals all its processes."""
         for pid in self._processes():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
 
     def _advance(self, steps: int) -> tuple[float, float, float]:
         """Returns when the last of so many more steps ended, and the CPU seconds of the agents and of the others."""
-        due = len(self._job.steps(self._program)) + steps
-        self._job.until(lambda: len(self._job.steps(self._program)) >= due)
+        due = len(self.steps()) + steps
+        self._job.until(lambda: len(self.steps()) >= due)
         used = self._processes().values()
         agents = sum(seconds for is_agent, seconds in used if is_agent)
-        return self._job.steps(self._program)[due - 1].end, agents, sum(seconds for _, seconds in used) - agents
+        return self.steps()[due - 1].end, agents, sum(seconds for _, seconds in used) - agents
 
     def turn(self) -> Turn:
+        """Lets it make some steps."""
         self.signal(signal.SIGCONT)
         before, after = self._advance(WARM_UP), self._advance(TURN_STEPS)
         self.signal(signal.SIGSTOP)
@@ -75,14 +89,20 @@ class _Job:
         return Turn(seconds / TURN_STEPS, agents / seconds, others / seconds)
 
 
-def measure(row: Row, rounds: int) -> list[dict[str, Turn]]:
-    """Returns each round's turns. Raises AssertionError and TestbedError."""
+@contextlib.contextmanager
+def started(row: Row, launchers: Mapping[str, list[str]]) -> Iterator[dict[str, PausedJob]]:
+    """Starts the program behind each launcher. Raises AssertionError and TestbedError."""
     with contextlib.ExitStack() as stack:
         jobs = {}
-        for name, launcher in LAUNCHERS.items():
-            jobs[name] = _Job(stack.enter_context(Training(row.program.gpus, NIC_RATE)), row, launcher)
+        for name, launcher in launchers.items():
+            jobs[name] = PausedJob(stack.enter_context(Training(row.program.gpus, NIC_RATE)), row, launcher)
             stack.callback(jobs[name].signal, signal.SIGCONT)
-        return [{name: jobs[name].turn() for name in (reversed(jobs) if n % 2 else jobs)} for n in range(rounds)]
+        yield jobs
+
+
+def in_turns(jobs: dict[str, PausedJob], rounds: int) -> list[dict[str, Turn]]:
+    """Returns each round's turns. Raises AssertionError."""
+    return [{name: jobs[name].turn() for name in (reversed(jobs) if n % 2 else jobs)} for n in range(rounds)]
 
 
 def results_of(rounds: list[dict[str, Turn]]) -> list[Result]:
@@ -110,7 +130,8 @@ def main() -> int:
     machine = describe()
     print(f"{in_words(machine)}; emulated GPUs and NICs", flush=True)
     try:
-        rounds = measure(ROWS[given.row], 2 if given.quick else 6)
+        with started(ROWS[given.row], LAUNCHERS) as jobs:
+            rounds = in_turns(jobs, 2 if given.quick else 6)
     except (AssertionError, TestbedError) as error:
         print(error, file=sys.stderr)
         return 2

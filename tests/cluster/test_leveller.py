@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -18,6 +19,8 @@ from cluster.marking import lacking
 
 from benchmarks.leveller.deployment import Deployment
 from benchmarks.leveller.leveller_mixes import Drawn, TrainingJob
+from benchmarks.rigs.endless_job import EndlessJob, Launch
+from theseus_py.agent.metrics import families_of
 from theseus_py.testbed import Testbed
 from theseus_py.testbed.bed import HostProcess
 
@@ -292,3 +295,24 @@ def test_an_unchanged_job_needs_no_name_log_or_option(tmp_path: Path) -> None:
         assert (shown["job"], shown["hosts"]) == (job.name, ["host0", "host1"])
         assert shown["ideal"] and shown["flows"] > 0
         assert len(deployed.status()["jobs"]) == 1
+
+
+@pytest.mark.slow
+def test_an_unchanged_job_shows_its_level_and_what_hermod_gains(tmp_path: Path) -> None:
+    with Testbed(2, 1, "1gbit", priorities=True) as bed, Deployment(bed, tmp_path):
+        launch = Launch([0, 1], options=["--hermod-compare=2"])
+        job = EndlessJob(bed, tmp_path / "job", launch, ["endless_ddp", 1 << 16, 0.1, 0, 1000, 0])
+        (measured,) = until(lambda: re.findall("hermod: (.* was measured in 2 rounds): ", job.output()), job.folder)
+
+        def shows(command: list[str], *patterns: str) -> bool:
+            said = " ".join(job.command(bed, *command).split())
+            return all(re.search(each, said) for each in (f"tagged; {measured}", *patterns))
+
+        until(lambda: shows(["status"], r"LEVELLER: level \d, where \d is the highest"), job.folder / "command")
+        report = ["report", "--output", str(tmp_path / "report.html")]
+        until(lambda: shows(report, "LEVELLER the job had a level for"), job.folder / "command")
+        families = families_of(json.loads(job.command(bed, "status", "--json")))
+        values = {each.name: each.samples[0].value for each in families if each.samples}
+        assert values["theseus_leveller_level"] < values["theseus_leveller_levels"]
+        assert values["theseus_hermod_tagging"] == 1
+        assert values["theseus_hermod_gain_low_ratio"] <= values["theseus_hermod_gain_ratio"] > 0

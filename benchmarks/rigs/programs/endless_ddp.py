@@ -1,29 +1,29 @@
 """An ordinary DDP program that knows nothing of Theseus or LEVELLER, and trains until it is killed.
 
-usage: torchrun ... training_job.py DEVICE BYTES COMPUTE SLOW_STEPS SAVE_EVERY SAVE_SECONDS FOLDER
+usage: torchrun ... -m benchmarks.rigs.programs.endless_ddp DEVICE FOLDER BYTES COMPUTE SLOW_STEPS SAVE_EVERY SAVE_TIME
 
 Its gradients have BYTES. A sleep fills each forward pass up to COMPUTE seconds, and stands for the time that a GPU
-would take. The first SLOW_STEPS steps compute for longer, as on a busy host. A checkpoint is another sleep. Rank 0
-writes to FOLDER/ends when each step ended and how long its checkpoint took. No step begins while FOLDER/hold exists.
+would take. The first SLOW_STEPS steps compute for longer, as on a busy host. A checkpoint is another sleep.
 """
 
 from __future__ import annotations
 
 import sys
 import time
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.rigs.programs.endless import end_step
+
 _WIDTH, _BATCH, _SLOWDOWN = 256, 2, 2.5
 
 
 def main() -> None:
     """Entry point."""
-    device, size, compute, slow_steps, save_every, save_seconds, folder = sys.argv[1:]
+    device, folder, size, compute, slow_steps, save_every, save_seconds = sys.argv[1:]
     dist.init_process_group("nccl" if device == "cuda" else "gloo")
     torch.manual_seed(1)
     model = DistributedDataParallel(nn.Linear(_WIDTH, int(size) // (4 * _WIDTH), bias=False).to(device))
@@ -37,14 +37,10 @@ def main() -> None:
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        loss.item()  # waits for the GPU, as a program that logs its loss does
+        logged = loss.item()  # waits for the GPU, as a program that logs its loss does
         saving = float(save_seconds) if step % int(save_every) == 0 else 0.0
         time.sleep(saving)
-        if dist.get_rank() == 0:
-            with open(Path(folder, "ends"), "a") as ends:
-                ends.write(f"{time.monotonic():.6f} {saving}\n")
-        while Path(folder, "hold").exists():
-            time.sleep(0.02)
+        end_step(folder, logged, saving)
         began = time.monotonic()
 
 

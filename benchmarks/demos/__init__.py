@@ -1,0 +1,1 @@
+"""The demos that need a virtual cluster. The Makefile runs them."""
