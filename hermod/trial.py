@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from theseus_common.gain import Gain
 
-__all__ = ["Trial"]
+__all__ = ["FIRST_STEP", "Trial"]
 
-_FIRST_STEP = 10  # earlier ones make connections, compile, and rebuild DDP's buckets
+FIRST_STEP = 10  # earlier ones make connections, compile, and rebuild DDP's buckets
 _SETTLING_STEPS = 2  # a program queues its calls ahead of the GPU
 #: Lengths and order are drawn, or a job's period or a drift would favour one side in every round.
 _MEASURED_STEPS = 6, 10
@@ -29,10 +29,10 @@ class Trial:
 
     def __init__(self, rounds: int) -> None:
         chance = random.Random(0)
-        firsts = [number % 2 == 0 for number in range(rounds)]
-        chance.shuffle(firsts)
+        # Each pair of rounds has both orders, since a job may end after any of them.
+        firsts = [each for _ in range(0, rounds, 2) for each in chance.sample([True, False], 2)][:rounds]
         self._phases: list[_Phase] = []
-        self.last_step = _FIRST_STEP
+        self.last_step = FIRST_STEP
         for first in firsts:
             steps = _SETTLING_STEPS + chance.randint(*_MEASURED_STEPS)
             for is_on in (first, not first):

@@ -28,7 +28,9 @@ class Gain:
         """Returns the geometric mean of two or more rounds' ratios."""
         logs = [math.log(each) for each in ratios]
         mean, margin = fmean(logs), _T[min(len(logs) - 1, len(_T)) - 1] * stdev(logs) / math.sqrt(len(logs))
-        return cls(math.exp(mean), math.exp(mean - margin), math.exp(mean + margin), len(logs))
+        # Rounded outwards to the digits that are shown and stored, so that every reader draws the same verdict.
+        ratio, low, high = (round(1000 * math.exp(each), 6) for each in (mean, mean - margin, mean + margin))
+        return cls(round(ratio) / 1000, math.floor(low) / 1000, math.ceil(high) / 1000, len(logs))
 
     @property
     def verdict(self) -> str:
@@ -37,7 +39,7 @@ class Gain:
 
     def figures(self) -> str:
         """Returns the ratio and its interval in words."""
-        return f"{self.ratio:.2f} times ({self.low:.2f} to {self.high:.2f} with 95 % confidence)"
+        return f"{self.ratio:.3f} times ({self.low:.3f} to {self.high:.3f} with 95 % confidence)"
 
     def conclusion(self) -> str:
         """Returns the verdict and the figures, for a ratio of speeds."""

@@ -26,12 +26,14 @@ class Steps:
 
     has_stepped: set by every step and by every optimizer; Hermod clears it
     observer: called with each optimizer that has stepped in eager code; it must not raise
+    when_uncountable: called when an optimizer is compiled, after which the observer may not be called again
     """
 
     def __init__(self) -> None:
         self.has_stepped = False
         self.reporter = StepReporter()
         self.observer: Callable[[Any], None] | None = None
+        self.when_uncountable: Callable[[], None] = lambda: None
         self._explicit = self._by_optimizers = 0
         self._in_step: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._is_hooked = self._is_inside = self._is_incomplete = False
@@ -75,6 +77,7 @@ class Steps:
 
         def stop_counting() -> None:
             self._is_incomplete = True
+            self.when_uncountable()
             self._announce()
 
         def before(*_: Any) -> None:

@@ -139,7 +139,7 @@ class Priorities(_Line, frozen=True):
     """The totals of the run so far, for a job that uses LEVELLER or Hermod.
 
     ranked_seconds, top_seconds: for which the job had a level, and for which that was the highest
-    hermod: its traffic has had tags
+    hermod: its calls have had tags
     hermod_gain: its speed with Hermod over that without, if it has compared them: the `ratio`, the `low` and `high`
         end of its 95 % confidence interval, and the number of `rounds`
     """

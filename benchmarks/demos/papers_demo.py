@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import shutil
 import sys
 import tempfile
@@ -16,21 +17,17 @@ from typing import NamedTuple
 import numpy as np
 
 from benchmarks.harness import table
-from benchmarks.hermod.hermod_unchanged import BURST, PLAN, RATE, program_of
+from benchmarks.hermod.hermod_unchanged import BURST, PLAN, RATE, WARM_UP, program_of
 from benchmarks.leveller.deployment import Deployment
 from benchmarks.rigs.endless_job import End, EndlessJob, Launch, lacking
 from theseus_py.testbed import Testbed, TestbedError
 
 NICS, SLOW_HOST, SLOW_NIC, FRACTION = 2, 1, 1, 0.1
-EXPERTS, DENSE = "pipeline and experts", "data parallel"
-#: Of each job: its hosts, and its program. The second computes for 1 s, and has 1.5 MiB of gradients.
-JOBS: dict[str, tuple[range, Sequence[object]]] = {
-    EXPERTS: (range(PLAN.ranks), program_of(replace(PLAN, layers=2))),
-    DENSE: (range(4), ["endless_ddp", 3 << 19, 1.0, 0, 10**9, 0]),
-}
+JOBS = EXPERTS, DENSE = "pipeline and experts", "data parallel"
 HEALTHY_SECONDS, SETTLING_SECONDS, MEASURED_SECONDS = 15, 30, 30
 ALONE_STEPS = 4
 PICTURE = Path("out/demo-papers.png")
+_PROFILED_STEPS = 30
 _TOLERANCE = 1e-4  # for sums in another order
 
 
@@ -66,31 +63,41 @@ class Run:
         return MEASURED_SECONDS / float(last - first)
 
 
-def _alone(job: EndlessJob, others: Sequence[EndlessJob]) -> float:
-    for each in others:
-        each.hold()
-    job.release()
-    job.await_steps(2 + ALONE_STEPS)
-    ends = job.ends()
-    return (ends[-1].time - ends[-1 - ALONE_STEPS].time) / ALONE_STEPS
+def _start(bed: Testbed, folder: Path, options: Sequence[str] | None, speed: float = 1) -> dict[str, EndlessJob]:
+    """The second job computes for a second, and has 1.5 MiB of gradients."""
+    folder.mkdir()
+    programs: dict[str, tuple[range, Sequence[object]]] = {
+        EXPERTS: (range(PLAN.ranks), program_of(replace(PLAN, layers=2, seconds=PLAN.seconds / speed))),
+        DENSE: (range(4), ["endless_ddp", 3 << 19, 1 / speed, 0, 10**9, 0]),
+    }
+    return {
+        name: EndlessJob(bed, folder / f"job{n}", Launch(hosts, "host", options, 29500 + n), program)
+        for n, (name, (hosts, program)) in enumerate(programs.items())
+    }
+
+
+def _await_rates(leveller: Deployment, jobs: Mapping[str, EndlessJob]) -> None:
+    for _ in range(_PROFILED_STEPS):
+        if sum(bool(each["rate"]) for each in leveller.status()["jobs"]) == len(jobs):
+            return
+        jobs[EXPERTS].await_steps(1)
+    raise RuntimeError(f"LEVELLER has no rates after {_PROFILED_STEPS} steps: see {jobs[EXPERTS].folder.parent}")
 
 
 def run(stage: Stage, folder: Path, alone: dict[str, float]) -> Run:
     """Starts both jobs, and slows the NIC. Before that, the last stage fills `alone` with each job's own step."""
-    folder.mkdir()
     with Testbed(PLAN.ranks, NICS, RATE / NICS, priorities=True, burst=BURST) as bed, contextlib.ExitStack() as stack:
-        jobs = {
-            name: EndlessJob(bed, folder / f"job{n}", Launch(hosts, "host", stage.options, 29500 + n), program)
-            for n, (name, (hosts, program)) in enumerate(JOBS.items())
-        }
-        for job in jobs.values():
-            job.await_steps(3)
+        jobs = _start(bed, folder, stage.options)
+        for job, last in [(job, job.hold(after=WARM_UP)) for job in jobs.values()]:
+            job.await_step(last)
         if stage == STAGES[-1]:
-            alone |= {name: _alone(job, list(jobs.values())) for name, job in jobs.items()}
+            alone |= {name: job.timed(ALONE_STEPS) for name, job in jobs.items()}
         for job in jobs.values():
             job.release()
         if stage.has_leveller:
-            stack.enter_context(Deployment(bed, folder))
+            _await_rates(leveller := stack.enter_context(Deployment(bed, folder)), jobs)
+            stack.callback(leveller.check)
+        jobs[EXPERTS].await_steps(1)
         time.sleep(HEALTHY_SECONDS)
         bed.cap(SLOW_HOST, SLOW_NIC, FRACTION)
         slowed = time.monotonic()
@@ -104,6 +111,17 @@ def run(stage: Stage, folder: Path, alone: dict[str, float]) -> Run:
         return Run(slowed, {name: job.ends() for name, job in jobs.items()})
 
 
+def differing_losses(runs: Sequence[Run], folder: Path) -> int:
+    """Returns how many losses are not those on gloo. Speeds change no value, so that runs as fast as it can."""
+    with Testbed(PLAN.ranks, 1, None) as bed:
+        jobs, wrong = _start(bed, folder, None, speed=math.inf), 0
+        for name, last in [(name, job.hold(max(len(each.ends[name]) for each in runs))) for name, job in jobs.items()]:
+            jobs[name].await_step(last)
+            pairs = (both for each in runs for both in zip(jobs[name].ends(), each.ends[name], strict=False))
+            wrong += sum(not math.isclose(own.loss, right.loss, rel_tol=_TOLERANCE) for right, own in pairs)
+        return wrong
+
+
 def summary_of(runs: Mapping[str, Run], alone: Mapping[str, float]) -> str:
     """Returns the table of steps, and of the speed that the job which loses more has left."""
     rows = [["alone, on healthy NICs", *(f"{alone[job]:.2f} s" for job in JOBS), "100 %"]]
@@ -111,12 +129,6 @@ def summary_of(runs: Mapping[str, Run], alone: Mapping[str, float]) -> str:
         worst = min(alone[job] / each.step(job) for job in JOBS)
         rows.append([name, *(f"{each.step(job):.2f} s" for job in JOBS), f"{100 * worst:.0f} %"])
     return table(["step (emulated)", *JOBS, "the worse job's speed"], rows)
-
-
-def differing_losses(runs: Sequence[Run]) -> int:
-    """Returns how many losses are not those of the first stage."""
-    pairs = (both for each in runs[1:] for job in JOBS for both in zip(runs[0].ends[job], each.ends[job], strict=False))
-    return sum(not np.isclose(own.loss, first.loss, rtol=_TOLERANCE, atol=0) for first, own in pairs)
 
 
 def draw(runs: Mapping[str, Run], alone: Mapping[str, float]) -> None:
@@ -154,12 +166,12 @@ def main() -> int:
             print(f"\n{stage.name}: {stage.adds}", flush=True)
             made = runs[stage.name] = run(stage, folder / str(number), alone)
             print("  steps: " + ", ".join(f"{job} {made.step(job):.2f} s" for job in JOBS), flush=True)
+        wrong = differing_losses(list(runs.values()), folder / "reference")
     except (RuntimeError, TestbedError) as error:
         print(error, file=sys.stderr)
         return 2
     shutil.rmtree(folder, ignore_errors=True)
     draw(runs, alone)
-    wrong = differing_losses(list(runs.values()))
     verdict = f"{wrong} losses differ from gloo's." if wrong else "All losses are gloo's, but for rounding."
     print(f"\n{summary_of(runs, alone)}\n\n{verdict}\nThe picture is {PICTURE}.")
     return 1 if wrong else 0

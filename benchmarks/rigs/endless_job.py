@@ -91,15 +91,32 @@ class EndlessJob:
 
     def await_steps(self, count: int) -> None:
         """Waits for so many further steps. Raises RuntimeError."""
-        goal, deadline = len(self.ends()) + count, time.monotonic() + _PATIENCE
-        while len(self.ends()) < goal:
+        self.await_step(len(self.ends()) + count)
+
+    def await_step(self, number: int) -> None:
+        """Waits for the end of a step, counted from 1. Raises RuntimeError."""
+        done, deadline = 0, time.monotonic() + _PATIENCE
+        while (now := len(self.ends())) < number:
+            if now > done:
+                done, deadline = now, time.monotonic() + _PATIENCE
             if time.monotonic() > deadline:
                 raise RuntimeError(f"a job makes no steps: see {self.folder}")
             time.sleep(0.1)
 
-    def hold(self) -> None:
-        """Lets no further step begin."""
-        (self.folder / "hold").touch()
+    def hold(self, after: int = 1) -> int:
+        """Lets all ranks pause after so many further steps, and returns the number of the last."""
+        last = len(self.ends()) + after
+        (self.folder / "hold.new").write_text(str(last))
+        (self.folder / "hold.new").rename(self.folder / "hold")
+        return last
+
+    def timed(self, steps: int) -> float:
+        """Returns the mean seconds of so many steps, after one that is not counted. The job is then held."""
+        self.await_step(self.hold(after=steps + 1))
+        ends = self.ends()
+        seconds = (ends[-1].time - ends[-1 - steps].time) / steps
+        time.sleep(seconds / 2)  # a pipeline's first stage ends last
+        return seconds
 
     def release(self) -> None:
         """Undoes `hold`."""

@@ -16,9 +16,9 @@ from benchmarks.scoreboard.healthy_step import in_turns, started
 from theseus_py.testbed import TestbedError
 
 LAUNCHERS = {"plain": THESEUS_RUN, "hermod": [*THESEUS, "run", "--hermod", "--"]}
-MOST_COST = 1.01
+MOST_COST = 1  # percent
 _ALL, _NONE = "[0, 1, 2, 3]", "no group of several ranks has a known role; name them with hermod.bind"
-#: How rank 0's report must end, by the programs' own configurations. Two write their only collectives by hand.
+#: How rank 0's report must end, by the programs' configurations. Two only call collectives by hand.
 ROLES = {
     "ddp": f"groups: dp {_ALL}",
     "fsdp": f"groups: param {_ALL}",
@@ -37,12 +37,12 @@ ROLES = {
 def measure(row: str, rounds: int) -> list[Result]:
     """Raises AssertionError and TestbedError."""
     with started(ROWS[row], LAUNCHERS) as jobs:
-        costs = [each["hermod"].step / each["plain"].step for each in in_turns(jobs, rounds)]
+        costs = [100 * (each["hermod"].step / each["plain"].step - 1) for each in in_turns(jobs, rounds)]
         plain, tagged = (jobs[name].steps() for name in LAUNCHERS)
         said = [line for line in jobs["hermod"].output() if line.startswith("hermod: ")]
     print(row, *said, flush=True)
     return [
-        Result.of_rounds(f"{row}: a step", costs, MOST_COST, "x without"),
+        Result.of_rounds(f"{row}: added to a step", costs, MOST_COST, "%"),
         Result(f"{row}: other losses or gradient norms", len(differences(tagged[: len(plain)], plain, 0)), 0, "values"),
         Result(f"{row}: other roles", float(len(said) != 1 or not said[0].endswith(ROLES[row])), 0, "jobs"),
     ]
@@ -58,12 +58,14 @@ def main() -> int:
         return 2
     machine, rows = describe(), given.rows or (["ddp"] if given.quick else ROWS)
     print(f"{in_words(machine)}; emulated GPUs and NICs", flush=True)
-    try:
-        results = [each for row in rows for each in measure(row, 2 if given.quick else 5)]
-    except (AssertionError, TestbedError) as error:
-        print(error, file=sys.stderr)
-        return 2
-    return finish(given, machine, results)
+    results, failed = list[Result](), False
+    for row in rows:
+        try:
+            results += measure(row, 2 if given.quick else 5)
+        except (AssertionError, TestbedError) as error:
+            print(f"{row}: {error}", file=sys.stderr)
+            failed = True
+    return max(finish(given, machine, results), 2 * failed)
 
 
 if __name__ == "__main__":

@@ -68,7 +68,8 @@ def command(
     for job, gain in found.jobs.items():
         table.add_row(job, gain.figures())
     out.print(table)
-    say(f"{_VERDICTS[found.worst.verdict]}: its progress rate is {found.worst.figures()}, in {found.rounds} rounds.")
+    worst = found.worst
+    say(f"{_VERDICTS[worst.verdict]}: its progress rate is {worst.figures()}, in {worst.rounds} rounds.")
 
 
 class Trial:

@@ -21,14 +21,10 @@ class Round(NamedTuple):
 
 @dataclass(frozen=True)
 class Comparison:
-    """Speeds with levels over those without: of each job, and `worst`, of the lowest progress rate.
-
-    rounds: those in which several jobs were measured
-    """
+    """Speeds with levels over those without: of each job, and `worst`, of the lowest progress rate."""
 
     jobs: dict[str, Gain]
     worst: Gain
-    rounds: int
 
 
 def compare(rounds: Sequence[Round]) -> Comparison:
@@ -47,4 +43,4 @@ def compare(rounds: Sequence[Round]) -> Comparison:
         for each, jobs in shared
     ]
     gains = {job: Gain.of([on / off for on, off in its]) for job, its in sorted(seen.items()) if its[1:]}
-    return Comparison(gains, Gain.of(worst), len(shared))
+    return Comparison(gains, Gain.of(worst))

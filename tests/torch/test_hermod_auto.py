@@ -114,6 +114,7 @@ def test_a_comparison_that_ends_early_leaves_hermod_on(ending, monkeypatch):
     while core.suspend.call_args != call(True):
         steps.by_optimizers += 1
         job.after_step(optimizer)
+        assert steps.by_optimizers < 30
     if ending == "graph":
         steps.by_optimizers = 0
         assert "a CUDA graph" in job.after_step(optimizer)[1]
@@ -124,3 +125,30 @@ def test_a_comparison_that_ends_early_leaves_hermod_on(ending, monkeypatch):
     else:
         assert "the job ended before two rounds were complete" in job.finish()[1]
     assert core.suspend.call_args == call(False) and job.finish() == [None, None]
+
+
+_COMPILES_LATE = """
+import sys, torch
+from unittest.mock import patch
+import hermod
+from hermod import _core
+
+optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=1)
+with patch.object(_core, "suspend", wraps=_core.suspend) as suspend:
+    for _ in range(30):
+        with hermod.coflow(layer=int(sys.argv[1]) or None):
+            optimizer.step()
+        if suspend.call_args.args == (True,):
+            torch.compile(optimizer.step, backend="eager")()
+            break
+    assert suspend.call_args.args == (False,)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("layer", "reason"), [(0, "no call has a tag"), (1, "an optimizer steps inside torch.compile")]
+)
+def test_it_says_why_it_cannot_compare(layer, reason):
+    done = theseus_run("--hermod-compare=2", sys.executable, "-c", _COMPILES_LATE, layer)
+    assert done.returncode == 0 and f"hermod: cannot compare: {reason}" in done.stderr, done.stderr

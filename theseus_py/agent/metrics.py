@@ -131,7 +131,7 @@ def _priority_families(priority: dict[str, Any], named: dict[str, str]) -> list[
     return [
         gauge("theseus_leveller_level", "The job's level on this host; 0 is the lowest", level),
         gauge("theseus_leveller_levels", "Levels that LEVELLER has", levels),
-        gauge("theseus_hermod_tagging", "1 where the job's traffic has Hermod's tags", priority["hermod"]),
+        gauge("theseus_hermod_tagging", "1 where the job's calls have Hermod's tags", priority["hermod"]),
         gauge("theseus_hermod_gain_ratio", "Measured speed with Hermod over that without", gain.get("ratio")),
         gauge("theseus_hermod_gain_low_ratio", "Lower end of its 95 % confidence interval", gain.get("low")),
         gauge("theseus_hermod_gain_high_ratio", "Upper end of that interval", gain.get("high")),

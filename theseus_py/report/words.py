@@ -59,7 +59,7 @@ def level(health: float | None) -> str:
 
 def hermod(gain: Gain | None) -> str:
     """What Hermod does for a job that uses it."""
-    return "the traffic is tagged; " + (gain.conclusion() if gain else "theseus run --hermod-compare measures the gain")
+    return "the calls are tagged; " + (gain.conclusion() if gain else "theseus run --hermod-compare measures the gain")
 
 
 def occasions(number: int, last: float) -> str:

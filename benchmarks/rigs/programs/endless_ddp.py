@@ -40,7 +40,7 @@ def main() -> None:
         logged = loss.item()  # waits for the GPU, as a program that logs its loss does
         saving = float(save_seconds) if step % int(save_every) == 0 else 0.0
         time.sleep(saving)
-        end_step(folder, logged, saving)
+        end_step(folder, step, logged, saving)
         began = time.monotonic()
 
 

@@ -8,6 +8,7 @@ schedule and DDP. Sleeps stand for the time that a GPU would compute.
 
 from __future__ import annotations
 
+import itertools
 import json
 import sys
 import time
@@ -110,16 +111,18 @@ def main() -> None:
     )
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     data = torch.Generator().manual_seed(dist.get_rank() % (plan.replicas * plan.expert_ranks))
-    while True:
+    for step in itertools.count(1):
         batch = torch.randn(plan.micro_batches * plan.activations // _TOKEN_BYTES, _WIDTH, generator=data).to(device)
         losses: list[Tensor] = []
-        if stage == plan.stages - 1:
-            schedule.step(target=batch.sin(), losses=losses)
-        else:
-            schedule.step(*([batch] if stage == 0 else []))
+        # The stage reduces in its last backward pass anyway. Without this, its shape inference breaks DDP's reducer.
+        with model.no_sync():
+            if stage == plan.stages - 1:
+                schedule.step(target=batch.sin(), losses=losses)
+            else:
+                schedule.step(*([batch] if stage == 0 else []))
         optimizer.step()
         optimizer.zero_grad()
-        end_step(folder, sum(each.item() for each in losses))
+        end_step(folder, step, sum(each.item() for each in losses))
 
 
 if __name__ == "__main__":

@@ -66,6 +66,7 @@ PYBIND11_MODULE(_core, module) {
   hermod::bind_classes(module);
   module.def("bind_name", &hermod::bind_name, py::arg("name"), py::arg("type"));
   module.def("step", &begin_iteration);
+  module.def("has_tags", &coflows_in_use);
   module.def("suspend", &suspend_coflows, py::arg("suspended"));
   module.def("show_gain", &hermod::show_gain, py::arg("ratio"), py::arg("low"), py::arg("high"), py::arg("rounds"));
   module.def("configure", &hermod::configure, py::arg("micro_batches"), py::arg("layers"), py::arg("stages"),

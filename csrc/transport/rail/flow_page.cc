@@ -3,6 +3,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <cstddef>
 #include <cstring>
 #include <map>
 #include <memory>
@@ -18,6 +19,7 @@ namespace theseus {
 namespace {
 
 constexpr const char* kFlowPageName = "a page of flow counters";
+static_assert(offsetof(FlowPage, flows) == 9920, "another layout needs another kVersion");
 // The reader is another process, and cannot write.
 static_assert(std::atomic<JobLevel>::is_always_lock_free && std::atomic<CoflowGain>::is_always_lock_free);
 

@@ -31,7 +31,7 @@ struct CoflowGain {
 
 struct FlowPage {
   static constexpr uint64_t kMagic = 0x31574f4c46454854;  // "THEFLOW1"
-  static constexpr uint32_t kVersion = 4;
+  static constexpr uint32_t kVersion = 3;
   static constexpr uint32_t kRows = 16384;
   static constexpr uint32_t kRails = 64;
 
@@ -39,11 +39,9 @@ struct FlowPage {
   uint32_t version;
   uint32_t row_bytes;
   uint32_t pid;
-  std::atomic<uint32_t> rows;         // in use
-  std::atomic<uint32_t> rails;        // of this process; 0: no data has crossed a network yet
-  std::atomic<uint32_t> has_coflows;  // 1: a request of this process has had a tag
-  std::atomic<JobLevel> job_level;
-  std::atomic<CoflowGain> coflow_gain;
+  std::atomic<uint32_t> rows;               // in use
+  std::atomic<uint32_t> rails;              // of this process; 0: no data has crossed a network yet
+  std::atomic<uint32_t> has_coflows;        // 1: a request of this process has had a tag
   char identity[FlowCounters::kNameBytes];  // host_identity(), in the form that its peers' rows have
   char host[FlowCounters::kNameBytes];
   struct Rail {
@@ -54,6 +52,9 @@ struct FlowPage {
     char name[FlowCounters::kNameBytes];
     char address[FlowCounters::kNameBytes];
   } nics[kRails];
+  // These two lie in what is padding, and zero, for earlier releases.
+  std::atomic<JobLevel> job_level;
+  std::atomic<CoflowGain> coflow_gain;
   FlowCounters flows[kRows];
 };
 

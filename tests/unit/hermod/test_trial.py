@@ -5,6 +5,7 @@ import random
 import pytest
 
 from hermod.trial import Trial
+from theseus_common.gain import Gain
 
 
 def run(rounds, seconds_of, steps=None):
@@ -20,7 +21,7 @@ def run(rounds, seconds_of, steps=None):
 def test_it_finds_the_gain_and_leaves_hermod_on():
     gain, states = run(5, lambda _, is_on: 1.0 if is_on else 1.25)
     assert (gain.ratio, gain.low, gain.rounds) == (pytest.approx(1.25), pytest.approx(1.25), 5)
-    assert gain.conclusion().startswith("a gain was measured in 5 rounds: the speed is 1.25 times (1.25 to 1.25")
+    assert gain.conclusion().startswith("a gain was measured in 5 rounds: the speed is 1.250 times (1.250 to 1.250")
     assert all(states[:10]) and states[-1]
     assert states[10:-1].count(True) == states[10:-1].count(False)
 
@@ -42,6 +43,16 @@ def test_the_steps_after_a_switch_do_not_count():
 @pytest.mark.parametrize("period", [2, 5, 8, 10, 16, 20, 50])
 def test_checkpoints_and_drift_are_no_gain(period):
     assert run(10, lambda step, _: 1 + step / 500 + 3 * (step % period == 0))[0].verdict == "none"
+
+
+def test_a_drift_is_no_gain_wherever_the_job_ends():
+    gains = [run(20, lambda step, _: 1 + step / 2000, steps)[0] for steps in range(60, 400, 10)]
+    assert {each.verdict for each in gains} == {"none"}
+
+
+def test_the_verdict_is_that_of_the_shown_digits():
+    assert Gain.of([1.0019, 1.0004, 1.0012, 1.0013]).conclusion().startswith("no gain")
+    assert "a gain was measured in 3 rounds: the speed is 1.002 times (1.001 to" in Gain.of([1.0015] * 3).conclusion()
 
 
 def test_noise_is_a_gain_or_a_loss_in_about_one_job_of_twenty():

@@ -52,7 +52,7 @@ def test_a_job_in_a_long_pause_does_not_hide_the_gain() -> None:
 
 
 def test_a_failed_query_costs_one_round() -> None:
-    assert compared([Job(steady(1.0, 0.5)), Job(steady(0.7, 0.5))], fails_at=200).rounds == 4
+    assert compared([Job(steady(1.0, 0.5)), Job(steady(0.7, 0.5))], fails_at=200).worst.rounds == 4
 
 
 def test_a_job_alone_is_refused() -> None:
@@ -73,5 +73,5 @@ def test_the_levels_return_without_the_command() -> None:
 def test_the_interval_is_students_and_a_job_may_leave() -> None:
     rounds = [Round({"a": rate, "b": 9.0}, {"a": 1.0, "b": 9.0}) for rate in (1.0, 2.0, 4.0)]
     found = compare([*rounds, Round({"a": 5.0}, {"a": 1.0, "b": 9.0})])
-    assert (found.rounds, sorted(found.jobs)) == (3, ["a", "b"])
+    assert (found.worst.rounds, sorted(found.jobs)) == (3, ["a", "b"])
     assert (found.worst.ratio, found.worst.high) == pytest.approx((2, 2 * 2 ** (4.303 / 3**0.5)), rel=0.01)

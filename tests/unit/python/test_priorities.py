@@ -69,9 +69,9 @@ def test_the_time_at_the_top_is_exact_in_few_lines_and_across_leaders():
     assert len(lines) < 250
 
 
-def test_a_gain_is_written_at_once_and_outlasts_its_process():
+def test_a_gain_is_written_at_once_and_outlasts_its_process_and_a_shorter_trial():
     def priority_at(second, host):
-        return Priority(hermod=True, hermod_gain=GAIN if (second, host) == (3, "a") else None)
+        return Priority(hermod=True, hermod_gain={(3, "a"): GAIN, (9, "a"): Gain(2, 1, 4, 2)}.get((second, host)))
 
     assert narrated(30, priority_at) == [Priorities(EPOCH + 1, hermod=True), Priorities(EPOCH + 3, 0, 0, True, GAIN)]
 
@@ -80,7 +80,9 @@ def test_every_form_of_the_report_shows_both(tmp_path):
     summary = summary_of(tmp_path, Priorities(EPOCH + 100, 80, 20, True, GAIN))
     for shown in ("\n".join(map(str, text_of(summary))), page_of(summary)):
         assert "and the highest in 25 % of that" in shown
-        assert "a gain was measured in 10 rounds: the speed is 1.20 times (1.15 to 1.25 with 95 % confidence)" in shown
+        assert (
+            "a gain was measured in 10 rounds: the speed is 1.200 times (1.150 to 1.250 with 95 % confidence)" in shown
+        )
     data = report_data(summary)
     assert data["leveller"] == {"ranked_seconds": 80, "top_seconds": 20}
     assert data["hermod"] == {"gain": {"ratio": 1.2, "low": 1.15, "high": 1.25, "rounds": 10}}

@@ -35,7 +35,7 @@ class Priority(msgspec.Struct, frozen=True):
 
     level: int = 0  # 0 is the lowest
     levels: int = 1
-    hermod: bool = False  # the traffic has tags
+    hermod: bool = False  # the calls have tags
     hermod_gain: Gain | None = None
 
     @property

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from theseus_common.gain import Gain
 from theseus_py.agent.recording.messages import Priority
 from theseus_py.agent.recording.samples import Budget
 from theseus_py.record import Priorities
@@ -15,12 +16,16 @@ __all__ = ["PriorityTotals", "joint_priority"]
 _WRITE_SECONDS = 10.0
 
 
+def _best(*gains: Gain | None) -> Gain | None:
+    """A job that restarts compares again, and may get through fewer rounds."""
+    return max(filter(None, gains), key=lambda each: each.rounds, default=None)
+
+
 def joint_priority(given: Iterable[Priority | None]) -> Priority:
     """Returns that of several processes or hosts. The lowest level counts, since the others wait for that part."""
     parts = [each for each in given if each is not None]
     lowest = min((each for each in parts if each.is_ranked), key=lambda each: each.level, default=Priority())
-    gains = (each.hermod_gain for each in parts if each.hermod_gain)
-    gain = max(gains, key=lambda each: each.rounds, default=None)
+    gain = _best(*(each.hermod_gain for each in parts))
     return Priority(lowest.level, lowest.levels, any(each.hermod for each in parts), gain)
 
 
@@ -42,7 +47,7 @@ class PriorityTotals:
             round(old.ranked_seconds + seconds * now.is_ranked, 3),
             round(old.top_seconds + seconds * (now.is_ranked and not now.is_below_top), 3),
             old.hermod or now.hermod,
-            now.hermod_gain or old.hermod_gain,
+            _best(old.hermod_gain, now.hermod_gain),
         )
 
     def lines(self, *, is_last: bool = False) -> list[Priorities]:
