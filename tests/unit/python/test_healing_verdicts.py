@@ -187,6 +187,25 @@ def test_a_nic_returns_although_a_busy_partner_holds_its_probes_back() -> None:
     assert job.run(2.2, healed, sharing(0.3)) == {}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("partner_carries", [0.0, 0.15])
+def test_a_low_reference_does_not_make_a_nic_at_a_half_seem_faster(partner_carries: float) -> None:
+    job = Job([3] * 4, rate=0)
+    job.backlog = 0.5
+    job.run(1.0, all_pairs(4, 3, lambda *_: 3.0), real({}))
+    slow = all_pairs(4, 3, lambda *ends: 0.5 if (2, 1) in ends else 3.0)
+    assert set(job.run(3.0, slow, real({(2, 1): 0.5}))) == {(2, 1)}
+    unused = {flow: speed for flow, speed in slow.items() if (2, 1) not in flow}
+    job.reference = 0.72 * RATE
+
+    def prober(source: Nic, destination: Nic) -> tuple[float, float, float]:
+        rate, *_ = real({(2, 1): 0.5})(source, destination)
+        return (rate, 0.0, partner_carries) if source == (2, 1) else (rate, partner_carries, 0.0)
+
+    seen = [job.run(0.2, unused, prober).get((2, 1), 1.0) for _ in range(20)]
+    assert max(seen) <= 0.5
+
+
 def test_a_reference_that_a_starved_agent_has_read_at_once_confirms_no_suspicion() -> None:
     job = Job([3] * 4, rate=0)
     job.backlog, job.reference = 0.6, 100 * RATE

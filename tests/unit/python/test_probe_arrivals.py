@@ -1,10 +1,13 @@
 """The time of a probe whose receiver reads late."""
 
 import socket
+import struct
 import time
+from types import SimpleNamespace
 
 import pytest
 
+from theseus_py.agent.peers import arrivals
 from theseus_py.agent.peers.arrivals import KernelArrivals, last_stretch
 
 
@@ -46,3 +49,11 @@ def test_unread_bytes_count(size, window, counts):
         kernel.sample()
     assert [so_far for _, so_far in kernel.samples] == counts
     assert (kernel.samples[-1][0] < read_at) == (size == 1000)
+
+
+@pytest.mark.parametrize(("idle_ms", "end_ms"), [(0, 100), (4, 98), (40, 62)])
+def test_the_end_of_a_probe_allows_for_half_a_tick(monkeypatch, idle_ms, end_ms):
+    monkeypatch.setattr(arrivals, "_TICK_NS", 4 * 10**6)
+    monkeypatch.setattr(arrivals, "time", SimpleNamespace(monotonic_ns=lambda: 100 * 10**6))
+    connection = SimpleNamespace(getsockopt=lambda *_: struct.pack("=52xI72xQ", idle_ms, 1000))
+    assert KernelArrivals(connection, 1000, 500).samples == [(end_ms * 10**6, 1000)]

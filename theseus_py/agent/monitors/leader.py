@@ -267,11 +267,14 @@ class Leader:
         # A reference shows how much an agent can send now. The probe of a virtual NIC reports its rate at any speed.
         assert self.layout is not None and self.monitor is not None
         most = reference or (capacity if self.layout.is_virtual else _FILLED_BY_A_PROBE)
+        marked = [(way, nic) for way, nic in enumerate(ends_of(flow)) if nic in self.monitor.marked]
         if most >= _NEARLY_FILLED * capacity:
-            capacity = most = min(capacity, most)
+            # Measured against a low reference, a NIC that stays at a half would seem to recover again and again.
+            is_still_slow = reference and any(rates[0] + rates[1 + way] < PROBE_HEALTHY * most for way, _ in marked)
+            capacity = most = capacity if is_still_slow else min(capacity, most)
         probe = Probe(*(min(1.0, each / capacity) for each in (*rates, most)))
-        for way, nic in enumerate(ends_of(flow)):
-            if nic in self.monitor.marked and probe.carried(way) >= PROBE_HEALTHY:
+        for way, nic in marked:
+            if probe.carried(way) >= PROBE_HEALTHY:
                 self._budget.refund(self._now, nic, way)
         return probe
 

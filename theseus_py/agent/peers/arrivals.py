@@ -16,7 +16,7 @@ __all__ = ["KernelArrivals", "last_stretch"]
 _TCP_INFO = struct.Struct("=52xI72xQ")  # tcpi_last_data_recv in ms, and tcpi_bytes_received
 _CLOCK_MONOTONIC_COARSE = 6
 _TICK_NS = round(1e9 * time.clock_getres(_CLOCK_MONOTONIC_COARSE))  # in which TCP counts time
-_LEAST_TICKS = 4  # the end of a stretch may be two ticks late
+_LEAST_TICKS = 3  # the end of a stretch may be half a tick early, or one and a half late
 _LEAST_PART = 1 / 8  # of a probe
 
 
@@ -38,11 +38,13 @@ class KernelArrivals:
             before = time.monotonic_ns()
             info = self._connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             idle_ms, received = _TCP_INFO.unpack(info)
-            idle_ns = max(0, idle_ms * 10**6 - _TICK_NS)
+            idle_ns = idle_ms * 10**6
             if received >= self._size:
-                self.samples.append((time.monotonic_ns() - idle_ns, self._size))
+                # The count is off by up to a tick. Allowing for all of it would make a healthy NIC, whose stretch is
+                # shortest, seem a fifth slower.
+                self.samples.append((time.monotonic_ns() - max(0, idle_ns - _TICK_NS // 2), self._size))
                 return
-            if idle_ns and self.samples and received - self.samples[-1][1] >= self._window:
+            if idle_ns > _TICK_NS and self.samples and received - self.samples[-1][1] >= self._window:
                 self.samples.clear()
             self.samples.append((before, received))
 
