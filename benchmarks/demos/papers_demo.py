@@ -124,7 +124,7 @@ def differing_losses(runs: Sequence[Run], folder: Path) -> int:
 
 def summary_of(runs: Mapping[str, Run], alone: Mapping[str, float]) -> str:
     """Returns the table of steps, and of the speed that the job which loses more has left."""
-    rows = [["alone, on healthy NICs", *(f"{alone[job]:.2f} s" for job in JOBS), "100 %"]]
+    rows = [["alone on healthy NICs, with --hermod", *(f"{alone[job]:.2f} s" for job in JOBS), "100 %"]]
     for name, each in runs.items():
         worst = min(alone[job] / each.step(job) for job in JOBS)
         rows.append([name, *(f"{each.step(job):.2f} s" for job in JOBS), f"{100 * worst:.0f} %"])

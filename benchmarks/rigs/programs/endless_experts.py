@@ -110,7 +110,7 @@ def main() -> None:
         PipelineStage(model, stage, plan.stages, device, group=mesh.get_group("pp")), plan.micro_batches, mse_loss
     )
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    data = torch.Generator().manual_seed(dist.get_rank() % (plan.replicas * plan.expert_ranks))
+    data = torch.Generator().manual_seed(1000 + dist.get_rank() % (plan.replicas * plan.expert_ranks))
     for step in itertools.count(1):
         batch = torch.randn(plan.micro_batches * plan.activations // _TOKEN_BYTES, _WIDTH, generator=data).to(device)
         losses: list[Tensor] = []

@@ -51,4 +51,4 @@ class Comparison:
             return "cannot compare: an optimizer steps inside torch.compile or a CUDA graph"
         if not _core.has_tags():
             return "cannot compare: no call has a tag"
-        return f"cannot compare: the job ended before two rounds were complete; all need {trial.last_step} steps"
+        return f"cannot compare: the job ended before two rounds were complete; all rounds need {trial.last_step} steps"

@@ -233,8 +233,8 @@ class Narrator:
 
     def flush(self) -> list[AnyLine]:
         """Returns the lines that are held back."""
-        totals = *self.sampler.traffic(self._sampled, is_last=True), *self.priorities.lines(is_last=True)
-        return [*self._thinner.flush(), *totals]
+        traffic = self.sampler.traffic(self._sampled, is_last=True)
+        return [*self._thinner.flush(), *traffic, *self.priorities.lines(is_last=True)]
 
     def _change(self, change: Change) -> Event:
         host = self.names[change.host]
