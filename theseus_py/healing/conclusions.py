@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from theseus_py.healing.blame import Nic
 from theseus_py.healing.causes import DOUBT_SECONDS, SURVEY_SECONDS, Cause
 from theseus_py.healing.paths import AGAIN_SECONDS, Path, Paths, Reading
+from theseus_py.healing.suspicion import SPARE_PART
 
 _Part = tuple[Nic, ...]  # a NIC, or the two ends of a path
 _NAMING = ("nic", "path")
@@ -80,6 +81,8 @@ class Conclusions:
     def _is_trouble(self, now: float, reading: Reading, *, is_marked: bool) -> bool:
         """A single slow probe may be a starved agent's, and where probes can tell, a slow flow is only a suspicion."""
         is_probed = reading.probes > (0 if is_marked or reading.is_dead else 1)
+        # Beside the job's bursts, the probes of a healthy path get only a part of what is left.
+        is_probed &= is_marked or reading.is_used or reading.rate < SPARE_PART * reading.spare
         if is_probed and now - reading.probed_at < AGAIN_SECONDS + SURVEY_SECONDS:
             return True
         return self._paths.are_too_fast and (is_marked or reading.is_lasting) and now - reading.used_at < AGAIN_SECONDS

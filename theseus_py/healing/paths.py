@@ -90,6 +90,11 @@ class Reading:
         return self.rate == 0 and self.measured_at > -math.inf
 
     @property
+    def spare(self) -> float:
+        """What the other traffic on the busier of its NICs left to it."""
+        return 1 - max(self.speeds) + self.rate
+
+    @property
     def is_used(self) -> bool:
         """Whether the ranks have found it slow, and not only probes."""
         return self.used_at > -math.inf

@@ -111,8 +111,7 @@ class SlowPaths:
     def _examine(self, now: float, path: Path, reading: Reading, nics: Collection[Nic]) -> None:
         """Marks a path, or asks for the probes that are missing."""
         paths = self._paths
-        spare = 1 - max(reading.speeds) + reading.rate  # what the other traffic left to a probe
-        is_probed = reading.probes > 1 + (reading.rate > STARVED * spare)  # a third, if it may be the agent
+        is_probed = reading.probes > 1 + (reading.rate > STARVED * reading.spare)  # a third, if it may be the agent
         # Beside a marked NIC, a host's load is too uneven for flows to tell a path from a slow rank.
         is_clear = all(host not in (path[0][0], path[1][0]) for host, _ in nics)
         needs_flows = paths.are_too_fast and not reading.is_dead

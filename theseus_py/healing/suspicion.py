@@ -12,10 +12,10 @@ from theseus_py.healing.blame import Nic
 PROBE_HEALTHY = 0.85
 PROBE_DISCOUNT = 0.95  # discounts a probe below full speed, to allow for bursts
 # A probe supports a suspicion if the NIC carried at most this much more than the suspected health, or if it carried
-# less than _PROBE_SLOW while the probe got less than _SPARE_PART of what the NIC at the other end had to spare.
+# less than _PROBE_SLOW while the probe got less than SPARE_PART of what the NIC at the other end had to spare.
 _CONFIRMING_MARGIN = 0.15
 _PROBE_SLOW = 0.7
-_SPARE_PART = 0.6
+SPARE_PART = 0.6
 _FAR_FASTER = 3.0  # a probe that alone gets this multiple of the suspected health refutes it at any speed
 # On a busy machine, about one probe in ten of a healthy NIC is slow. One probe therefore confirms only a suspicion that
 # has held in this fraction of its windows. Any other needs two.
@@ -59,7 +59,7 @@ class Suspicion:
 
     def take_probe(self, way: int, carried: float, rate: float, others_at_partner: float) -> None:
         """Takes in a probe that reached `rate`, while the NIC `carried` so much in all."""
-        had_room = rate < _SPARE_PART * (1 - others_at_partner) and not is_crowded(rate, others_at_partner)
+        had_room = rate < SPARE_PART * (1 - others_at_partner) and not is_crowded(rate, others_at_partner)
         self._probed[way].append((carried, carried < _PROBE_SLOW and had_room))
 
     def take_capped_probe(self, way: int, carried: float, rate: float) -> None:

@@ -163,6 +163,16 @@ def test_a_name_waits_beside_unexplained_trouble_but_not_for_ever() -> None:
         assert told == [False] * waits + [True] * (10 - waits)
 
 
+@pytest.mark.parametrize(("probe", "is_told"), [(Probe(0.6, 0.24, 0.0), True), (Probe(0.3, 0.24, 0.0), False)])
+def test_probes_that_share_a_healthy_path_with_the_job_hold_back_no_name(probe: Probe, is_told: bool) -> None:
+    paths, nic = Paths(np.ones((2, 2), dtype=int)), Cause("nic", ((1, 1),), 0.5)
+    for now in range(2):
+        paths.take_probe(now, ((0, 1), (1, 0)), probe)
+    conclusions = Conclusions(paths)
+    conclusions.update(2, [nic], [(1, 1)], [])
+    assert (conclusions.found == (nic,)) == is_told
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_a_nic_between_two_unequally_slow_partners_in_a_ring_is_not_named(seed):
     job = Job(Shape(3, 3, True, False, False, True), 50e9, seed, window=0.08)

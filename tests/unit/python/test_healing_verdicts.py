@@ -188,8 +188,8 @@ def test_a_nic_returns_although_a_busy_partner_holds_its_probes_back() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("partner_carries", [0.0, 0.15])
-def test_a_low_reference_does_not_make_a_nic_at_a_half_seem_faster(partner_carries: float) -> None:
+@pytest.mark.parametrize(("own", "partners"), [(0.0, 0.0), (0.0, 0.15), (0.12, 0.0)])
+def test_a_low_reference_does_not_make_a_nic_at_a_half_seem_faster(own: float, partners: float) -> None:
     job = Job([3] * 4, rate=0)
     job.backlog = 0.5
     job.run(1.0, all_pairs(4, 3, lambda *_: 3.0), real({}))
@@ -200,10 +200,10 @@ def test_a_low_reference_does_not_make_a_nic_at_a_half_seem_faster(partner_carri
 
     def prober(source: Nic, destination: Nic) -> tuple[float, float, float]:
         rate, *_ = real({(2, 1): 0.5})(source, destination)
-        return (rate, 0.0, partner_carries) if source == (2, 1) else (rate, partner_carries, 0.0)
+        return (rate, own, partners) if source == (2, 1) else (rate, partners, own)
 
     seen = [job.run(0.2, unused, prober).get((2, 1), 1.0) for _ in range(20)]
-    assert max(seen) <= 0.5
+    assert max(seen) <= 0.5 + own
 
 
 def test_a_reference_that_a_starved_agent_has_read_at_once_confirms_no_suspicion() -> None:

@@ -270,7 +270,7 @@ class Leader:
         marked = [(way, nic) for way, nic in enumerate(ends_of(flow)) if nic in self.monitor.marked]
         if most >= _NEARLY_FILLED * capacity:
             # Measured against a low reference, a NIC that stays at a half would seem to recover again and again.
-            is_still_slow = reference and any(rates[0] + rates[1 + way] < PROBE_HEALTHY * most for way, _ in marked)
+            is_still_slow = marked and reference and rates[0] < PROBE_HEALTHY * most
             capacity = most = capacity if is_still_slow else min(capacity, most)
         probe = Probe(*(min(1.0, each / capacity) for each in (*rates, most)))
         for way, nic in marked:
