@@ -17,6 +17,7 @@ from theseus_py.healing.paths import AGAIN_SECONDS, Path, Paths, Reading
 from theseus_py.healing.suspicion import SPARE_PART
 
 _Part = tuple[Nic, ...]  # a NIC, or the two ends of a path
+_Pair = frozenset[Nic]
 _NAMING = ("nic", "path")
 #: How long a proof must stand beside other faults. While these are unexplained, it is DOUBT_SECONDS.
 _CONFIRM_SECONDS = 8.0
@@ -51,9 +52,10 @@ class Conclusions:
         proven = {each.nics: each.health for each in causes if each.kind in _NAMING}
         new = proven.keys() - self._certain
         named = {part[0] for part in proven if len(part) == 1}
-        troubled = self._troubled_hosts(now, named, marked, slow) if new else set()
+        pairs = {frozenset(path) for path in slow}  # both directions of a path are one fault
+        troubled = self._troubled_hosts(now, named, marked, pairs) if new else set()
         if unseen := new - self._held.keys():
-            faults = Counter(nic[0] for nic in (*marked, *(end for path in slow for end in path)))
+            faults = Counter(nic[0] for nic in (*marked, *(end for pair in pairs for end in pair)))
             for part in unseen:
                 hosts, own = self._hosts_near(part), Counter(nic[0] for nic in part)
                 if any(host in troubled or faults[host] > own[host] for host in hosts):
@@ -69,11 +71,11 @@ class Conclusions:
         self._certain = proven.keys() - self._held.keys()
         self.found = tuple(each for each in causes if each.kind not in _NAMING or each.nics in self._certain)
 
-    def _troubled_hosts(self, now: float, named: set[Nic], marked: Collection[Nic], slow: Collection[Path]) -> set[int]:
+    def _troubled_hosts(self, now: float, named: set[Nic], marked: Collection[Nic], slow: set[_Pair]) -> set[int]:
         return {
             host
             for path, reading in self._paths.readings.items()
-            if path not in slow and named.isdisjoint(path)
+            if frozenset(path) not in slow and named.isdisjoint(path)
             if self._is_trouble(now, reading, is_marked=any(nic in marked for nic in path))
             for host, _ in path
         }

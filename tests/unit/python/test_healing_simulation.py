@@ -173,6 +173,17 @@ def test_probes_that_share_a_healthy_path_with_the_job_hold_back_no_name(probe: 
     assert (conclusions.found == (nic,)) == is_told
 
 
+def test_the_way_back_of_a_slow_path_is_no_other_fault() -> None:
+    ways = [((0, 1), (1, 1)), ((1, 1), (0, 1))]
+    paths, causes = Paths(np.ones((4, 2), dtype=int)), tuple(Cause("path", each, 0.1) for each in ways)
+    for each in 2 * ways:
+        paths.take_probe(0, each, Probe(0.1))
+    for count in (1, 2):
+        conclusions = Conclusions(paths)
+        conclusions.update(1, causes[:count], [], ways[:count])
+        assert conclusions.found == causes[:count]
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_a_nic_between_two_unequally_slow_partners_in_a_ring_is_not_named(seed):
     job = Job(Shape(3, 3, True, False, False, True), 50e9, seed, window=0.08)
