@@ -84,7 +84,7 @@ class Conclusions:
         """A single slow probe may be a starved agent's, and where probes can tell, a slow flow is only a suspicion."""
         is_probed = reading.probes > (0 if is_marked or reading.is_dead else 1)
         # Beside the job's bursts, the probes of a healthy path get only a part of what is left.
-        is_probed &= is_marked or reading.is_used or reading.rate < SPARE_PART * reading.spare
+        is_probed &= is_marked or reading.is_dead or reading.is_used or reading.rate < SPARE_PART * reading.spare
         if is_probed and now - reading.probed_at < AGAIN_SECONDS + SURVEY_SECONDS:
             return True
         return self._paths.are_too_fast and (is_marked or reading.is_lasting) and now - reading.used_at < AGAIN_SECONDS

@@ -247,8 +247,27 @@ def test_a_crowded_reference_counts_for_all_it_carried() -> None:
 
             async with Pair(traffic=traffic) as pair:
                 ((*_, found, reference, _at),) = await pair.probe(FINE, OTHER)
-                assert calls == 2
+                assert calls == 3 - way  # the source counts anew after the handshake
                 assert found > 0 and reference > 1e12  # type: ignore[operator]
+
+    run(scenario)
+
+
+def test_traffic_during_the_handshake_is_not_added_to_a_probe() -> None:
+    async def scenario() -> None:
+        sent = 0
+        async with Pair(traffic=lambda _: (sent, 0)) as pair:
+            open_probe = pair.a.open_probe
+
+            async def behind_a_burst(*address):
+                nonlocal sent
+                sent += 10**9
+                return await open_probe(*address)
+
+            pair.a.open_probe = behind_a_burst
+            ((_, _, rate, *_),) = await pair.probe(FINE, None)
+            assert sent > 0 and rate > 0
+            assert pair.prober.others("b", FINE) == (0, 0, 0)
 
     run(scenario)
 

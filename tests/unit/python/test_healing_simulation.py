@@ -163,9 +163,12 @@ def test_a_name_waits_beside_unexplained_trouble_but_not_for_ever() -> None:
         assert told == [False] * waits + [True] * (10 - waits)
 
 
-@pytest.mark.parametrize(("probe", "is_told"), [(Probe(0.6, 0.24, 0.0), True), (Probe(0.3, 0.24, 0.0), False)])
+@pytest.mark.parametrize(
+    ("probe", "is_told"), [(Probe(0.6, 0.24, 0.0), True), (Probe(0.3, 0.24, 0.0), False), (Probe(0.0, 1.0, 0.0), False)]
+)
 def test_probes_that_share_a_healthy_path_with_the_job_hold_back_no_name(probe: Probe, is_told: bool) -> None:
     paths, nic = Paths(np.ones((2, 2), dtype=int)), Cause("nic", ((1, 1),), 0.5)
+    paths.connect((0, 1), (1, 0))
     for now in range(2):
         paths.take_probe(now, ((0, 1), (1, 0)), probe)
     conclusions = Conclusions(paths)

@@ -204,6 +204,8 @@ def test_a_low_reference_does_not_make_a_nic_at_a_half_seem_faster(own: float, p
 
     seen = [job.run(0.2, unused, prober).get((2, 1), 1.0) for _ in range(20)]
     assert max(seen) <= 0.5 + own
+    # An agent that is short of CPU time gets no more through a NIC that has recovered.
+    assert job.run(8.0, unused, lambda *_: (0.72, 0.0, 0.0)) == {}
 
 
 def test_a_reference_that_a_starved_agent_has_read_at_once_confirms_no_suspicion() -> None:

@@ -199,7 +199,11 @@ class _Meter:
 
     def __init__(self, count: Callable[[], Traffic | None], way: int) -> None:
         self._count, self._way = count, way
-        self._before, self._begin = count(), time.monotonic_ns()
+        self.restart()
+
+    def restart(self) -> None:
+        """Leaves out the traffic so far."""
+        self._before, self._begin = self._count(), time.monotonic_ns()
 
     def rate(self, own: int) -> float:
         """Returns the bytes per second excluding `own` bytes; 0 if the NIC is unknown."""
@@ -356,7 +360,7 @@ class Prober:
         meter = _Meter(lambda: self._traffic(path[0]), 0)
         extra = min(PROBE_BYTES / self.usual, _MOST_EXTRA_SECONDS) if self.usual > 0 else 0.0
         try:
-            there, own = await self._push(*path, extra)
+            there, own = await self._push(*path, extra, meter)
         except PermissionError:
             raise
         except _FAILURES:
@@ -375,13 +379,15 @@ class Prober:
             self._virtual_rates[address, incoming] = await asyncio.wait_for(query, _QUERY_SECONDS)
         return self._virtual_rates.get((address, incoming)) or math.inf
 
-    async def _push(self, source: str, ip: str, port: int, extra: float) -> tuple[Measured, int]:
+    async def _push(self, source: str, ip: str, port: int, extra: float, meter: _Meter) -> tuple[Measured, int]:
         """Returns the destination's measurement of one probe, and the bytes that arrived."""
         loop = asyncio.get_running_loop()
         sending = PROBE_SECONDS - _ANSWER_SECONDS
         deadline = loop.time() + sending + max(extra, _LATE_ANSWER_SECONDS) / 2
         answered_by = loop.time() + PROBE_SECONDS + max(extra, _LATE_ANSWER_SECONDS)
         end = await asyncio.wait_for(self._channel.open_probe(source, ip, port), PROBE_SECONDS + extra)
+        # The handshake waits for the job's burst to pass. Added to the probe, that would make a slow NIC seem fast.
+        meter.restart()
         raw = end.writer.get_extra_info("socket")
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BYTES)
         # Discard unsent data on close, so that it does not keep loading a slow NIC.
