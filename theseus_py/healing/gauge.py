@@ -7,6 +7,7 @@ since the flows of NCCL's sockets were measured at down to half of a slow NIC's 
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections import deque
 from collections.abc import Collection
@@ -17,6 +18,7 @@ _FAR = 2.0  # a health that differs by this factor shows that the NIC has change
 _PROBES, _FEWEST_PROBES = 4, 2  # per direction, and in all
 _PROBE_SECONDS = 300.0  # for which a probe goes first; the budget may allow only one a minute
 _FAR_ABOVE_FLOWS = 3.0  # like _FAR, for probes and a health that flows have set
+_ALIVE = 0.02  # a dead NIC's counters may show less, by retransmissions and broadcasts
 
 
 class Gauge:
@@ -25,6 +27,7 @@ class Gauge:
     def __init__(self) -> None:
         self._readings: list[deque[tuple[float, float]]] = [deque(maxlen=_READINGS) for _ in range(2)]
         self._probes: list[deque[tuple[float, float]]] = [deque(maxlen=_PROBES) for _ in range(2)]
+        self._silent_at = -math.inf  # when it last carried next to nothing during a probe
 
     def begin(self, now: float, speed: float) -> None:
         """Takes in the reading for which a healthy NIC is marked."""
@@ -34,6 +37,8 @@ class Gauge:
             self.take_window(now, way, speed)
 
     def take_probe(self, now: float, way: int, speed: float) -> None:
+        if speed < _ALIVE:
+            self._silent_at = now
         if speed > 0:  # otherwise it could not connect
             self._readings[way].append((now, speed))
             self._probes[way].append((now, speed))
@@ -51,8 +56,12 @@ class Gauge:
         probes = [each for way in ways for at, each in self._probes[way] if at >= oldest]
         if len(probes) >= _FEWEST_PROBES and health / _FAR <= statistics.median(probes) <= health * _FAR_ABOVE_FLOWS:
             return round(statistics.median(probes), 3)
+        if health == 0:
+            # The flows of a slow NIC can stall for seconds, so only a probe shows that it has died.
+            alive = [each for way in ways for at, each in self._probes[way] if at > max(oldest, self._silent_at)]
+            return round(statistics.median(alive), 3) if alive else 0.0
         if readings and not health / _FAR <= statistics.median(each for _, each in readings) <= health * _FAR:
             readings = [(at, each) for at, each in readings if at >= changed_at]
-        if not readings or health == 0:
+        if not readings:
             return health
         return round(min(1.0, statistics.median(each for _, each in readings)), 3)

@@ -41,3 +41,12 @@ def test_probes_give_the_speed_of_a_slow_nic_until_they_are_outdated():
             assert gauge.speed([0], 0.25, 0) == 0.6
             assert gauge.speed([0], 0.125, 20) == 0.3
     assert gauge.speed([0], 0.25, 0) == 0.3
+
+
+def test_a_slow_nic_whose_flows_stall_is_dead_only_once_a_probe_says_so():
+    gauge = Gauge()
+    gauge.begin(0, 0.0)
+    assert gauge.speed([0, 1], 0.0, 0) == 0
+    for second, carried, speed in [(1, 0.1, 0.1), (20, 0.0, 0), (21, 0.001, 0), (22, 0.08, 0.08), (23, 0.0, 0)]:
+        gauge.take_probe(second, second % 2, carried)
+        assert gauge.speed([0, 1], 0.0, 10) == speed
