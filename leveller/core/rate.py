@@ -29,6 +29,7 @@ class Progress:
     While the job is *first*, above all jobs that it meets, nobody delays it. Its steps then show the ideal time, and
     whatever else it does, such as an evaluation or a checkpoint, is its own time and no loss. A longer ideal time does
     not change the past. A much shorter one does, because the old one may have been measured during a disturbance.
+    That past is then in doubt either way, so the default window forgets it.
 
     ideal: holds until one is measured
     window: R forgets with this time constant, in seconds; None: one that follows the steps; infinite: never
@@ -86,6 +87,8 @@ class Progress:
         else:
             self._add_hindered(steps)
         if (ideal := self.ideal.value) is not None and not 0 < self._price <= CHANGE * ideal:
+            if self._price and self._window is None:
+                self.forget()
             self._price = ideal
 
     def rate(self, now: float) -> float | None:

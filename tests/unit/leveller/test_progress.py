@@ -64,6 +64,12 @@ class TestProgress:
         progress.meet_new_job()
         assert progress.rate(stepped(progress, [2.0] * 4, now)) < 0.6
 
+    def test_the_steps_of_a_disturbed_start_are_soon_forgotten(self) -> None:
+        progress = Progress()
+        progress.set_first(0.0, is_first=True)
+        progress.set_first(now := stepped(progress, [5.0] * 3), is_first=False)
+        assert progress.rate(stepped(progress, [5.0] * 9 + [2.0] * 18, now)) > 0.9
+
 
 def ideal_of(alone=(), hindered=(), given=None) -> IdealTime:
     ideal = IdealTime(given)
