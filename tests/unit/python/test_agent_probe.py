@@ -15,7 +15,7 @@ import pytest
 from theseus_py.agent.agent import Agent, Life
 from theseus_py.agent.ipc.server import bind
 from theseus_py.agent.peers.channel import Address, Channel, Kind, ProbeEnd, key_of
-from theseus_py.agent.peers.probe import PROBE_BYTES, Measured, Prober, Request, Turns, goodput, left_of
+from theseus_py.agent.peers.probe import PROBE_BYTES, Measured, Prober, Request, Turns, goodput, left_of, others_beside
 from theseus_py.agent.peers.traffic import traffic_of
 from theseus_py.agent.raft.members import Members
 from theseus_py.agent.state import StateFolder
@@ -251,6 +251,16 @@ def test_a_crowded_reference_counts_for_all_it_carried() -> None:
                 assert found > 0 and reference > 1e12  # type: ignore[operator]
 
     run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("own", "own_rate", "others"),
+    [(200_000, 4e5, 6e5), (200_000, 1e6, 0), (0, 0, 1e6), (250_000, 1e5, 5e5)],
+    ids=["side by side", "one after the other", "timed out", "after a token bucket's burst"],
+)
+def test_a_probe_that_is_cut_short_and_other_traffic_are_no_more_than_the_nic_carried(own, own_rate, others) -> None:
+    """In half a second, the NIC has carried 500 KB and their headers."""
+    assert others_beside(own, own_rate, 530_000, 0.5) == pytest.approx(1.06 * others, abs=1)
 
 
 def test_traffic_during_the_handshake_is_not_added_to_a_probe() -> None:

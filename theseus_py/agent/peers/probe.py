@@ -36,7 +36,10 @@ from theseus_py.agent.peers.channel import Address, Channel, Kind, ProbeEnd
 from theseus_py.agent.peers.traffic import Traffic, traffic_of
 from theseus_py.errors import TheseusError
 
-__all__ = ["PROBE_BYTES", "PROBE_SECONDS", "Measured", "Path", "Prober", "Request", "Turns", "goodput", "left_of"]
+__all__ = [
+    "PROBE_BYTES", "PROBE_SECONDS", "Measured", "Path", "Prober", "Request", "Turns", "goodput", "left_of",
+    "others_beside",
+]  # fmt: skip
 
 _log = logging.getLogger(__name__)
 PROBE_BYTES = 512 << 10
@@ -194,6 +197,16 @@ def left_of(probe: Measured, reference: Measured | None) -> tuple[float, float |
     return None if probe.rate == 0 and probe.others > _MUCH * most else (probe.rate, most)
 
 
+def others_beside(own: int, own_rate: float, counted: int, seconds: float) -> float:
+    """Returns the bytes per second of other traffic on a NIC that has `counted` so many bytes during a probe.
+
+    Only a probe's last part gives its rate. On a very slow NIC, the job's burst may have ended by then, and the sum of
+    both would be up to twice the NIC's speed.
+    """
+    least = own_rate if own < PROBE_BYTES else 0.0
+    return max(0.0, counted / seconds - max(own / seconds, least) * _HEADERS)
+
+
 class _Meter:
     """Measures other traffic on the NIC with an address, in one direction: sent (0) or received (1)."""
 
@@ -205,12 +218,12 @@ class _Meter:
         """Leaves out the traffic so far."""
         self._before, self._begin = self._count(), time.monotonic_ns()
 
-    def rate(self, own: int) -> float:
-        """Returns the bytes per second excluding `own` bytes; 0 if the NIC is unknown."""
-        after, ns = self._count(), time.monotonic_ns() - self._begin
+    def rate(self, own: int, own_rate: float) -> float:
+        """Returns the bytes per second beside a probe that has delivered `own` bytes; 0 if the NIC is unknown."""
+        after, seconds = self._count(), max(1, time.monotonic_ns() - self._begin) / 1e9
         if self._before is None or after is None:
             return 0.0
-        return max(0.0, after[self._way] - self._before[self._way] - own * _HEADERS) * 1e9 / max(1, ns)
+        return others_beside(own, own_rate, after[self._way] - self._before[self._way], seconds)
 
 
 class Prober:
@@ -365,7 +378,7 @@ class Prober:
             raise
         except _FAILURES:
             there, own = Measured(0.0, 0.0), 0
-        ends = (0.0, 0.0) if path[0] in self.virtual_nics else (meter.rate(own), there.others)
+        ends = (0.0, 0.0) if path[0] in self.virtual_nics else (meter.rate(own, there.rate), there.others)
         rate = min(there.rate, await self._virtual_rate(path[0], incoming=False))
         return Measured(rate, max(ends)), (ends[0] / _HEADERS, ends[1] / _HEADERS)
 
@@ -418,7 +431,7 @@ class Prober:
             await asyncio.wait_for(_collect(end.reader, arrivals, kernel), seconds)
         own = arrivals[-1][1]
         moved, ns = last_stretch(kernel.samples, PROBE_BYTES, _BURST_BYTES) or goodput(arrivals, time.monotonic_ns())
-        others = int(meter.rate(own))
+        others = int(meter.rate(own, moved * 1e9 / max(1, ns)))
         if (address := raw.getsockname()[0]) in self.virtual_nics:
             moved, ns = int(min(await self._virtual_rate(address, incoming=True), _UNLIMITED)), 10**9
         payload = _ANSWER.pack(moved, ns, own, others)
