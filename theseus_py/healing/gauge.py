@@ -27,7 +27,7 @@ class Gauge:
     def __init__(self) -> None:
         self._readings: list[deque[tuple[float, float]]] = [deque(maxlen=_READINGS) for _ in range(2)]
         self._probes: list[deque[tuple[float, float]]] = [deque(maxlen=_PROBES) for _ in range(2)]
-        self._silent_at = -math.inf  # when it last carried next to nothing during a probe
+        self._silent_at = -math.inf  # when a probe last got no answer, or found next to no traffic
 
     def begin(self, now: float, speed: float) -> None:
         """Takes in the reading for which a healthy NIC is marked."""

@@ -255,15 +255,16 @@ def test_a_crowded_reference_counts_for_all_it_carried() -> None:
 
 @pytest.mark.parametrize(
     ("own", "own_rate", "others"),
-    [(200_000, 4e5, 6e5), (200_000, 1e6, 0), (0, 0, 1e6), (250_000, 1e5, 5e5)],
+    [(200_000, 4e5, 6e5), (200_000, 1e6, 1.25e5), (0, 0, 1e6), (250_000, 1e5, 5e5)],
     ids=["side by side", "one after the other", "timed out", "after a token bucket's burst"],
 )
-def test_a_probe_that_is_cut_short_and_other_traffic_are_no_more_than_the_nic_carried(own, own_rate, others) -> None:
+def test_a_probe_that_is_cut_short_and_other_traffic_add_up_to_about_what_the_nic_carried(own, own_rate, others) -> None:
     """In half a second, the NIC has carried 500 KB and their headers."""
     assert others_beside(own, own_rate, 530_000, 0.5) == pytest.approx(1.06 * others, abs=1)
 
 
-def test_traffic_during_the_handshake_is_not_added_to_a_probe() -> None:
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_traffic_during_the_handshake_counts_only_for_a_probe_that_fails(is_cut: bool) -> None:
     async def scenario() -> None:
         sent = 0
         async with Pair(traffic=lambda _: (sent, 0)) as pair:
@@ -272,12 +273,15 @@ def test_traffic_during_the_handshake_is_not_added_to_a_probe() -> None:
             async def behind_a_burst(*address):
                 nonlocal sent
                 sent += 10**9
-                return await open_probe(*address)
+                end = await open_probe(*address)
+                if is_cut:
+                    end.reader.set_exception(EOFError())
+                return end
 
             pair.a.open_probe = behind_a_burst
             ((_, _, rate, *_),) = await pair.probe(FINE, None)
-            assert sent > 0 and rate > 0
-            assert pair.prober.others("b", FINE) == (0, 0, 0)
+            assert sent > 0 and (rate == 0) == is_cut
+            assert (pair.prober.others("b", FINE)[0] > 0) == is_cut
 
     run(scenario)
 

@@ -67,6 +67,7 @@ _TAG = 16
 _REQUEST = struct.Struct("<HH")
 _NO_REFERENCE = 0xFFFF
 _HEADERS = 1.06  # wire bytes per payload byte, including the reverse direction's acknowledgements
+_OWN_PART = 7 / 8  # leaves enough of the job's traffic for the budget to notice it (monitors/probe_budget.py)
 _CROWDED = 0.25  # other traffic above this fraction of a probe's rate means contention
 _MUCH = 0.5  # other traffic, relative to the reference, above which contention explains a probe's timeout
 _FAILURES = (OSError, TimeoutError, asyncio.TimeoutError, EOFError)
@@ -203,7 +204,7 @@ def others_beside(own: int, own_rate: float, counted: int, seconds: float) -> fl
     Only a probe's last part gives its rate. On a very slow NIC, the job's burst may have ended by then, and the sum of
     both would be up to twice the NIC's speed.
     """
-    least = own_rate if own < PROBE_BYTES else 0.0
+    least = _OWN_PART * own_rate if own < PROBE_BYTES else 0.0
     return max(0.0, counted / seconds - max(own / seconds, least) * _HEADERS)
 
 
@@ -212,18 +213,19 @@ class _Meter:
 
     def __init__(self, count: Callable[[], Traffic | None], way: int) -> None:
         self._count, self._way = count, way
-        self.restart()
+        self._first = self._timed = count(), time.monotonic_ns()
 
     def restart(self) -> None:
-        """Leaves out the traffic so far."""
-        self._before, self._begin = self._count(), time.monotonic_ns()
+        """Leaves out the traffic so far, unless the probe gets nothing through, which that traffic may explain."""
+        self._timed = self._count(), time.monotonic_ns()
 
     def rate(self, own: int, own_rate: float) -> float:
         """Returns the bytes per second beside a probe that has delivered `own` bytes; 0 if the NIC is unknown."""
-        after, seconds = self._count(), max(1, time.monotonic_ns() - self._begin) / 1e9
-        if self._before is None or after is None:
+        before, begin = self._timed if own_rate else self._first
+        after, seconds = self._count(), max(1, time.monotonic_ns() - begin) / 1e9
+        if before is None or after is None:
             return 0.0
-        return others_beside(own, own_rate, after[self._way] - self._before[self._way], seconds)
+        return others_beside(own, own_rate, after[self._way] - before[self._way], seconds)
 
 
 class Prober:
