@@ -258,7 +258,9 @@ def test_a_crowded_reference_counts_for_all_it_carried() -> None:
     [(200_000, 4e5, 6e5), (200_000, 1e6, 1.25e5), (0, 0, 1e6), (250_000, 1e5, 5e5)],
     ids=["side by side", "one after the other", "timed out", "after a token bucket's burst"],
 )
-def test_a_probe_that_is_cut_short_and_other_traffic_add_up_to_about_what_the_nic_carried(own, own_rate, others) -> None:
+def test_a_probe_that_is_cut_short_and_other_traffic_add_up_to_about_what_the_nic_carried(
+    own, own_rate, others
+) -> None:
     """In half a second, the NIC has carried 500 KB and their headers."""
     assert others_beside(own, own_rate, 530_000, 0.5) == pytest.approx(1.06 * others, abs=1)
 
