@@ -37,6 +37,10 @@ Proxy::Proxy(cuda::Driver& driver, int device, std::unique_ptr<MultiRail> links,
       slot_bytes_(slot_bytes),
       on_failure_(std::move(on_failure)) {
   links_->post_all_buffers();
+  // A proxy that lags behind the kernels sends the messages of several calls in one pass.
+  context_.before_send = [this] {
+    if (context_.sent >= next_change_.load(std::memory_order_relaxed)) follow_urgency();
+  };
 }
 
 // The NICs let go of the slots before these are freed.

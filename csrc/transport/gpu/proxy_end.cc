@@ -43,6 +43,7 @@ class ProxySender final : public ProxyEnd {
   Result<bool> advance() override {
     const uint64_t before = moved_ + returned_;
     while (!settled()) {
+      context_.before_send();
       const Result<bool> sent = send_next();
       if (!sent.ok()) return sent;
       if (!*sent) break;

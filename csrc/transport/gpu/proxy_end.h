@@ -39,7 +39,8 @@ struct ProxyContext {
   int device;
   MultiRail& links;
   NicBuffers buffers = {};
-  uint64_t sent = 0;  // messages of all ends
+  uint64_t sent = 0;                          // messages of all ends
+  std::function<void()> before_send = [] {};  // called before each attempt to send one
 };
 
 class ProxyEnd {
@@ -65,12 +66,12 @@ class ProxyEnd {
   bool moves_slots() const { return has_gpu_direct() && options_.next_rail != nullptr; }
   // This many more messages will pass. Without an expected message, the peer's orderly close must not count as a
   // failure.
-  void announce(uint64_t messages) { announced_.fetch_add(messages, std::memory_order_relaxed); }
+  void announce(uint64_t messages) { announced_.fetch_add(messages, std::memory_order_release); }
 
   // Before the first advance(): opens the port of its own rail.
   virtual Status open() = 0;
   // Whether all that were announced are with the port, or with the kernel.
-  bool settled() const { return moved_ == announced_.load(std::memory_order_relaxed); }
+  bool settled() const { return moved_ == announced_.load(std::memory_order_acquire); }
   // Moves what can move; whether anything did.
   virtual Result<bool> advance() = 0;
   // Of a sender: the messages that no longer wait for their turn on a rail.

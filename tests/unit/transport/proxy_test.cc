@@ -181,6 +181,29 @@ TEST(Proxy, ACallKeepsItsUrgencyWhileLaterOnesAreQueued) {
   }
 }
 
+TEST(Proxy, CallsKeepTheirUrgenciesWhenTheProxyLagsBehindTheKernels) {
+  std::atomic<uint64_t> present{0};
+  std::atomic<bool> posted{false};
+  std::vector<uint64_t> keys;  // in force when each message was sent
+  ProxyWorld world(2, 1, [&present](MultiRailOptions& options) {
+    options.background = nullptr;
+    options.rank_anew = [&present](uint64_t key) { return Urgency{.key = present = key}; };
+  });
+  const auto note_key = [&] {
+    while (!posted) std::this_thread::yield();
+    keys.push_back(present);
+    return 0;
+  };
+  ProxyEnd* const out = world.connect(0, {1, true}, {.next_rail = note_key});
+  const std::vector<uint64_t> announced = {9, 8, 7, 6};
+  for (const uint64_t key : announced) world[0].announce(std::vector<ProxyUse>{{out, 1}}, 1, {.key = key});
+  Kernel kernel = world.kernel(*out);
+  for (size_t i = 0; i < announced.size(); ++i) EXPECT_TRUE(kernel.send("message", 0));
+  posted = true;
+  while (__atomic_load_n(out->link().taken, __ATOMIC_ACQUIRE) < announced.size()) std::this_thread::yield();
+  EXPECT_EQ(keys, announced);
+}
+
 // A sender can fill all slots before the receiver takes any; then it waits.
 TEST(Proxy, ASenderWaitsForRoom) {
   ProxyWorld world(2, 1);
