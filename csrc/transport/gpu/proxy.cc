@@ -163,8 +163,15 @@ void Proxy::announce(std::span<const ProxyUse> uses, uint64_t micro_batches, con
     next_change_.store(urgencies_.front().message, std::memory_order_relaxed);
   }
   for (const ProxyUse& use : uses) {
-    use.end->announce(use.messages * micro_batches);
-    if (use.end->connection().outgoing) announced_sends_ += use.messages * micro_batches;
+    const uint64_t messages = use.messages * micro_batches;
+    if (use.end->connection().outgoing) {
+      announced_sends_ += messages;
+      if (!urgencies_.empty()) {
+        urgencies_.back().sends.push_back({use.end, messages});
+        use.end->add_later(messages);
+      }
+    }
+    use.end->announce(messages);
   }
   busy_ = true;
   changed_.notify_all();
@@ -176,7 +183,7 @@ void Proxy::announce(std::span<const ProxyUse> uses, uint64_t micro_batches, con
 void Proxy::follow_urgency() {
   while (context_.sent >= next_change_.load(std::memory_order_relaxed)) {
     std::unique_lock lock(mutex_);
-    const UrgencyChange next = urgencies_.front();
+    const UrgencyChange next = {urgencies_.front().message, urgencies_.front().urgency};
     lock.unlock();
     uint64_t released = 0;
     for (const auto& end : ends_) released += end->released();
@@ -184,6 +191,7 @@ void Proxy::follow_urgency() {
     links_->set_urgency(next.urgency);
     present_key_ = next.urgency.key;
     lock.lock();
+    for (const ProxyUse& use : urgencies_.front().sends) use.end->remove_later(use.messages);
     urgencies_.pop_front();
     next_change_.store(urgencies_.empty() ? UINT64_MAX : urgencies_.front().message, std::memory_order_relaxed);
   }

@@ -84,6 +84,7 @@ class Proxy {
   struct UrgencyChange {
     uint64_t message;
     Urgency urgency;
+    std::vector<ProxyUse> sends = {};  // of the calls up to the next change
   };
   void work();
   Status on_thread(const std::function<Status()>& run);

@@ -42,8 +42,8 @@ class ProxySender final : public ProxyEnd {
 
   Result<bool> advance() override {
     const uint64_t before = moved_ + returned_;
+    yields_ = false;
     while (!settled()) {
-      context_.before_send();
       const Result<bool> sent = send_next();
       if (!sent.ok()) return sent;
       if (!*sent) break;
@@ -51,7 +51,7 @@ class ProxySender final : public ProxyEnd {
       ++context_.sent;
     }
     return_slots();
-    return moved_ + returned_ != before;
+    return yields_ || moved_ + returned_ != before;
   }
 
   uint64_t released() override {
@@ -87,7 +87,7 @@ class ProxySender final : public ProxyEnd {
     return port = *opened;
   }
 
-  // False: the kernel has not posted it, or the port is full.
+  // False: the kernel has not posted it, the port is full, or it yields to other ends.
   Result<bool> send_next() {
     const uint64_t number = moved_ + 1, posted = load_acquire(word());
     const bool in_lines = posted >> 48 != (number & 0xffff);
@@ -98,6 +98,11 @@ class ProxySender final : public ProxyEnd {
     if (bytes > link_.slot_bytes || (in_lines && !MessageLines(link_, number).fits(head->bytes))) {
       return Status::internal("a kernel posted a message of " + std::to_string(bytes) + " bytes, which no slot holds");
     }
+    context_.before_send();
+    // Other ends may still hold messages of earlier calls. If those do not move, their peers may be waiting for this
+    // one.
+    yields_ = next_is_later() && std::exchange(yielded_at_, context_.sent) != context_.sent;
+    if (yields_) return false;
     int& rail = rails_[moved_ % kSlots];
     const Result<SendPort*> port = port_on(rail);
     if (!port.ok()) return port.status();
@@ -159,8 +164,10 @@ class ProxySender final : public ProxyEnd {
 
   std::vector<SendPort*> ports_;  // by rail; null: not used yet
   std::array<Sent, kSlots> sent_;
-  uint64_t returned_ = 0;         // messages whose slots the kernel has back
-  std::optional<int> next_rail_;  // that the message at hand will name
+  uint64_t returned_ = 0;             // messages whose slots the kernel has back
+  std::optional<int> next_rail_;      // that the message at hand will name
+  uint64_t yielded_at_ = UINT64_MAX;  // the messages that all ends had sent then
+  bool yields_ = false;
   bool port_full_ = false;
   bool has_lent_ = false;
   SignatureTag tag_;

@@ -7,7 +7,7 @@
 // the receiver still knows where to offer a slot as soon as that is free. Such messages pass through host memory, as
 // the other NICs may be far from the GPU.
 //
-// announce() comes from any thread, all else from the proxy's.
+// Announcements come from any thread, all else from the proxy's.
 #pragma once
 
 #include <array>
@@ -40,7 +40,7 @@ struct ProxyContext {
   MultiRail& links;
   NicBuffers buffers = {};
   uint64_t sent = 0;                          // messages of all ends
-  std::function<void()> before_send = [] {};  // called before each attempt to send one
+  std::function<void()> before_send = [] {};  // called when a kernel has posted the next one
 };
 
 class ProxyEnd {
@@ -67,12 +67,15 @@ class ProxyEnd {
   // This many more messages will pass. Without an expected message, the peer's orderly close must not count as a
   // failure.
   void announce(uint64_t messages) { announced_.fetch_add(messages, std::memory_order_release); }
+  // Of a sender: this many of the newest messages belong to calls whose urgency is not in force yet.
+  void add_later(uint64_t messages) { later_.fetch_add(messages, std::memory_order_relaxed); }
+  void remove_later(uint64_t messages) { later_.fetch_sub(messages, std::memory_order_relaxed); }
 
   // Before the first advance(): opens the port of its own rail.
   virtual Status open() = 0;
   // Whether all that were announced are with the port, or with the kernel.
   bool settled() const { return moved_ == announced_.load(std::memory_order_acquire); }
-  // Moves what can move; whether anything did.
+  // Moves what can move; whether anything did, or may in the next pass.
   virtual Result<bool> advance() = 0;
   // Of a sender: the messages that no longer wait for their turn on a rail.
   virtual uint64_t released() { return 0; }
@@ -92,6 +95,7 @@ class ProxyEnd {
   void prepare_slots(int rail);
   void publish_slot(uint64_t message, int rail) const;
   device::U64* word() const { return link_.posted + moved_ % kSlots; }
+  bool next_is_later() const { return moved_ + later_.load(std::memory_order_relaxed) >= announced_.load(); }
 
   ProxyContext& context_;
   const Connection connection_;
@@ -106,6 +110,7 @@ class ProxyEnd {
   uint8_t* const pinned_;
   bool tried_registration_ = false;
   std::atomic<uint64_t> announced_{0};
+  std::atomic<uint64_t> later_{0};
 };
 
 }  // namespace theseus

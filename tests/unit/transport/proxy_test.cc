@@ -181,27 +181,52 @@ TEST(Proxy, ACallKeepsItsUrgencyWhileLaterOnesAreQueued) {
   }
 }
 
-TEST(Proxy, CallsKeepTheirUrgenciesWhenTheProxyLagsBehindTheKernels) {
+// Each call sends one message, and two ends take turns. The proxy goes on only when all are posted.
+std::vector<uint64_t> keys_in_force_after_a_lag(const std::vector<uint64_t>& announced) {
   std::atomic<uint64_t> present{0};
   std::atomic<bool> posted{false};
-  std::vector<uint64_t> keys;  // in force when each message was sent
-  ProxyWorld world(2, 1, [&present](MultiRailOptions& options) {
+  std::vector<uint64_t> keys(announced.size());
+  ProxyWorld world(3, 1, [&present](MultiRailOptions& options) {
     options.background = nullptr;
     options.rank_anew = [&present](uint64_t key) { return Urgency{.key = present = key}; };
   });
-  const auto note_key = [&] {
-    while (!posted) std::this_thread::yield();
-    keys.push_back(present);
-    return 0;
-  };
-  ProxyEnd* const out = world.connect(0, {1, true}, {.next_rail = note_key});
-  const std::vector<uint64_t> announced = {9, 8, 7, 6};
-  for (const uint64_t key : announced) world[0].announce(std::vector<ProxyUse>{{out, 1}}, 1, {.key = key});
-  Kernel kernel = world.kernel(*out);
-  for (size_t i = 0; i < announced.size(); ++i) EXPECT_TRUE(kernel.send("message", 0));
+  std::vector<ProxyEnd*> ends;
+  for (const int peer : {1, 2}) {
+    ends.push_back(world.connect(0, {peer, true}, {.next_rail = [&, call = size_t(peer - 1)]() mutable {
+                                   while (!posted) std::this_thread::yield();
+                                   keys[std::exchange(call, call + 2)] = present;
+                                   return 0;
+                                 }}));
+  }
+  std::vector<Kernel> kernels = {world.kernel(*ends[0]), world.kernel(*ends[1])};
+  for (size_t call = 0; call < announced.size(); ++call) {
+    world[0].announce(std::vector<ProxyUse>{{ends[call % 2], 1}}, 1, {.key = announced[call]});
+  }
+  for (size_t call = 0; call < announced.size(); ++call) EXPECT_TRUE(kernels[call % 2].send("message", 0));
   posted = true;
-  while (__atomic_load_n(out->link().taken, __ATOMIC_ACQUIRE) < announced.size()) std::this_thread::yield();
-  EXPECT_EQ(keys, announced);
+  EXPECT_TRUE(world[0].flush(Deadline::after(30)).ok());
+  return keys;
+}
+
+TEST(Proxy, CallsKeepTheirUrgenciesWhenTheProxyLagsBehindTheKernels) {
+  for (const std::vector<uint64_t>& keys : {std::vector<uint64_t>{9, 8, 7, 6, 5, 4}, {4, 5, 6, 7, 8, 9}}) {
+    EXPECT_EQ(keys_in_force_after_a_lag(keys), keys);
+  }
+}
+
+// The peer of an earlier call may take its messages only after a later call's have arrived.
+TEST(Proxy, AnEndDoesNotWaitForAnEarlierCallThatIsStuck) {
+  ProxyWorld world(3, 1);
+  ProxyEnd* const stuck = world.connect(0, {1, true});
+  ProxyEnd* const out = world.connect(0, {2, true});
+  ProxyEnd* const in = world.connect(2, {0, false});
+  world[0].announce(std::vector<ProxyUse>{{stuck, 1}}, 1, {.key = 7});
+  world[0].announce(std::vector<ProxyUse>{{out, 1}}, 1, {.key = 8});
+  world[2].announce(std::vector<ProxyUse>{{in, 1}}, 1);
+  std::string bytes;
+  uint32_t tag = 0;
+  ASSERT_TRUE(world.kernel(*out).send("message", 0) && world.kernel(*in).recv(bytes, tag));
+  EXPECT_EQ(bytes, "message");
 }
 
 // A sender can fill all slots before the receiver takes any; then it waits.
