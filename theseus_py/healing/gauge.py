@@ -18,6 +18,7 @@ _FAR = 2.0  # a health that differs by this factor shows that the NIC has change
 _PROBES, _FEWEST_PROBES = 4, 2  # per direction, and in all
 _PROBE_SECONDS = 300.0  # for which a probe goes first; the budget may allow only one a minute
 _FAR_ABOVE_FLOWS = 3.0  # like _FAR, for probes and a health that flows have set
+_STALL_SECONDS = 3.0  # for which all windows of a slow NIC's flows may be far too low
 _ALIVE = 0.02  # a dead NIC's counters may show less, by retransmissions and broadcasts
 
 
@@ -52,9 +53,13 @@ class Gauge:
     def speed(self, ways: Collection[int], health: float, changed_at: float) -> float:
         """Returns the speed in the slow `ways` of a NIC that has had this health since `changed_at`."""
         readings = [each for way in ways for each in self._readings[way]]
-        oldest = max((at for at, _ in readings), default=0.0) - _PROBE_SECONDS
+        latest = max((at for at, _ in readings), default=0.0)
+        oldest = latest - _PROBE_SECONDS
         probes = [each for way in ways for at, each in self._probes[way] if at >= oldest]
-        if len(probes) >= _FEWEST_PROBES and health / _FAR <= statistics.median(probes) <= health * _FAR_ABOVE_FLOWS:
+        # A few stalls lower the health by far more than the NIC has slowed, which the windows between them show.
+        reached = max((each for at, each in readings if at >= min(changed_at, latest - _STALL_SECONDS)), default=0.0)
+        most = max(health * _FAR_ABOVE_FLOWS, reached if health else 0.0)
+        if len(probes) >= _FEWEST_PROBES and health / _FAR <= statistics.median(probes) <= most:
             return round(statistics.median(probes), 3)
         if health == 0:
             # The flows of a slow NIC can stall for seconds, so only a probe shows that it has died.

@@ -43,6 +43,19 @@ def test_probes_give_the_speed_of_a_slow_nic_until_they_are_outdated():
     assert gauge.speed([0], 0.25, 0) == 0.3
 
 
+def test_stalls_of_the_flows_do_not_outdate_probes():
+    """The windows were recorded from NCCL's sockets on a NIC at a tenth."""
+    gauge = Gauge()
+    for second in range(2):
+        gauge.take_probe(second, 0, 0.107)
+    for window, speed in enumerate([0.219, 0.018, 0.007, 0.005, 0.057, 0.014, 0.114, 0.133, 0.013, 0.207, 0.007]):
+        gauge.take_window(10 + window / 2, 0, speed)
+        assert gauge.speed([0], 0.02, 11) == 0.107
+    for window in range(20, 40):
+        gauge.take_window(window, 0, 0.02)
+    assert gauge.speed([0], 0.02, 11) == 0.02
+
+
 def test_a_slow_nic_whose_flows_stall_is_dead_only_once_a_probe_says_so():
     gauge = Gauge()
     gauge.begin(0, 0.0)
