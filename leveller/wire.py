@@ -84,7 +84,8 @@ class JobReport(msgspec.Struct, frozen=True):
     completed: iterations since `elapsed` seconds ago; `ideal`: seconds of one alone, from `measured` ones, or None;
     `rate`: R, None where unknown; `user`: who runs it; `claimed`: the name that it asks for, where `id` differs;
     `problem`: why no iteration is counted; `due`: its ideal time should be measured again; `overdue`: it starves or
-    pauses. The rest is from the jobs file.
+    pauses; `quiet`: the seconds for which this host has had none of its data in the network, 0 if that is unknown. The
+    rest is from the jobs file.
     """
 
     id: Name
@@ -103,6 +104,7 @@ class JobReport(msgspec.Struct, frozen=True):
     problem: Reason = ""
     due: bool = False
     overdue: bool = False
+    quiet: Seconds = 0.0
 
 
 class Report(msgspec.Struct, tag="report", frozen=True):
@@ -125,6 +127,7 @@ class Levels(msgspec.Struct, tag="levels", frozen=True):
     first: the jobs that no other can delay; an earlier release's controller sends only `profiling`
     rivals: how many other jobs a job meets, if any
     suspended: the levels are off, and what a job loses meanwhile is not to be repaid
+    quiet: the jobs that have sent nothing from any host for longer than a step
     """
 
     number: Count
@@ -134,6 +137,7 @@ class Levels(msgspec.Struct, tag="levels", frozen=True):
     first: Annotated[list[Name], msgspec.Meta(max_length=MOST_JOBS)] | None = None
     rivals: Annotated[dict[Name, Count], msgspec.Meta(max_length=MOST_JOBS)] = {}
     suspended: bool = False
+    quiet: Annotated[list[Name], msgspec.Meta(max_length=MOST_JOBS)] = []
 
 
 class Refusal(msgspec.Struct, frozen=True):

@@ -20,6 +20,7 @@ from leveller.core.model import FiveTuple
 from leveller.core.owners import LONGEST_NAME, Claim, JobNames
 from leveller.core.pace import DISCARD
 from leveller.enforce.effective import Effective, Enforcer
+from leveller.jobs.activity import Activity
 from leveller.jobs.outputs import OutputFinder
 from leveller.jobs.pairs import QueuePairs
 from leveller.jobs.processes import JobProcesses
@@ -83,6 +84,7 @@ class Agent:
         self._processes = JobProcesses(config.rules())
         self.jobs = AgentJobs(config.facts(), marking or Marking(), options.fallback, options.window)
         self._names = JobNames(config.users())
+        self._activity = Activity()
         self._job_of: dict[int, str] = {}
         self._logs: dict[str, JobLogs] = {}
         self._found_at: dict[str, float] = {}
@@ -141,17 +143,22 @@ class Agent:
         except OSError as error:
             _log.warning("connections cannot be listed: %s", error)
             known = []
+        self._activity.update(time.monotonic(), known)
         flows: dict[str, dict[FiveTuple, tuple[str, ...]]] = {}
+        quiet: dict[str, float] = {}
         outputs = OutputFinder()
         for job, claim in claims.items():
             pids = found[claim]
-            mine = [each.flow for each in connections_of(pids, known)]
-            mine += self._pairs.flows_of(pids) | self._said.rdma_flows_of(pids)
+            over_tcp = connections_of(pids, known)
+            over_rdma = self._pairs.flows_of(pids) | self._said.rdma_flows_of(pids)
+            quiet[job] = 0.0 if over_rdma else self._activity.quiet_seconds(over_tcp)
+            mine = [*(each.flow for each in over_tcp), *over_rdma]
             flows[job] = {flow: self._paths.path_of(flow) if self._paths else () for flow in sorted(mine)}
             if (logs := self._logs_of(job)).named is None:
                 logs.follow({} if job in self._stepping else outputs.files_of(found[claim]))
         self._forget_all_but(claims.keys())
         changed = self.jobs.flows(flows)
+        self.jobs.quiet = quiet
         early, self._early_steps = self._early_steps, {}
         for pid in early.keys() & self._job_of.keys():
             self._step(pid, *early[pid])

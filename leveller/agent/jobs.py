@@ -79,6 +79,7 @@ class AgentJobs:
         self._earlier: dict[int, list[FiveTuple]] = {}
         self.ranked: dict[FiveTuple, int] = {}
         self.count = 1
+        self.quiet: dict[str, float] = {}  # as of JobReport
         self._alone_since: float | None = None
 
     @property
@@ -98,6 +99,7 @@ class AgentJobs:
             self._job(job)
             return
         known = self._job(job)
+        self.quiet.pop(job, None)  # the last scan was of the step before
         if known.pace is not None and time != known.pace.time:
             known.record()
         if known.pace is not None and known.pace.began_with_jump(step, time):
@@ -161,6 +163,7 @@ class AgentJobs:
             self._alone_since = now
             for job in self._jobs.values():
                 job.record().set_first(now, is_first=False)  # nobody would tell it of a new job
+                job.progress.set_quiet(now, 0.0)
         if now - self._alone_since < self._fallback or not self.ranked:
             return False
         self.ranked = {}
@@ -174,9 +177,11 @@ class AgentJobs:
 
     def _take_standing(self, levels: Levels, now: float) -> None:
         profiled, first = set(levels.profiling), set(levels.profiling if levels.first is None else levels.first)
+        quiet = set(levels.quiet)
         for name, job in self._jobs.items():
             job.profiled = name in profiled
             job.record().set_first(now, is_first=name in first)
+            job.progress.set_quiet(now, self.quiet.get(name, 0.0) if name in quiet else 0.0)
             if (rivals := levels.rivals.get(name, 0)) > job.rivals:
                 job.progress.meet_new_job()
             job.rivals = rivals
@@ -207,6 +212,7 @@ class AgentJobs:
             problem=problem[:LONGEST_REASON],
             due=job.progress.ideal.is_due,
             overdue=job.progress.is_overdue(now),
+            quiet=self.quiet.get(name, 0.0),
         )
 
 

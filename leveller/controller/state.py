@@ -18,6 +18,7 @@ from leveller.core.levels import order_of
 from leveller.core.model import ClusterView, FiveTuple, Flow, JobView, LevelPolicy, Levels
 from leveller.core.owners import Claim, JobNames
 from leveller.core.profiling import Profiler
+from leveller.core.rate import PAUSE
 from leveller.core.rivals import first_jobs, rivals_of, turns
 from leveller.wire import FlowReport, JobReport, Marked, Report
 from leveller.wire import Levels as LevelsMessage
@@ -139,7 +140,7 @@ class ControllerState:
         self._levels = (
             Levels(1, {}) if self._is_suspended else self._policy.levels(ClusterView(now, jobs | urgent, flows))
         )
-        return self._news(profiling, self._first(rivals), rivals)
+        return self._news(profiling, self._first(rivals), rivals, _quiet_jobs(reports, merged))
 
     def _urgent_jobs(self, jobs: Mapping[str, JobReport], rivals: Mapping[str, set[str]], now: float) -> dict[str, str]:
         """Returns the jobs that go first whatever their rates, each with the reason."""
@@ -162,7 +163,7 @@ class ControllerState:
         return without_flows | (first_jobs(self._view.flows, self._levels) - unmarked)
 
     def _news(
-        self, profiling: Collection[str], first: Collection[str], rivals: Mapping[str, set[str]]
+        self, profiling: Collection[str], first: Collection[str], rivals: Mapping[str, set[str]], quiet: Collection[str]
     ) -> dict[str, LevelsMessage]:
         news = {}
         for name, host in self.hosts.items():
@@ -176,6 +177,7 @@ class ControllerState:
                 [local for job, local in host.local_names.items() if job in first],
                 {local: len(rivals[job]) for job, local in host.local_names.items() if rivals.get(job)},
                 self._is_suspended,
+                [local for job, local in host.local_names.items() if job in quiet],
             )
             is_recent = host.pushed is not None and self._view.now < host.pushed_at + _REPEAT_SECONDS
             if host.pushed is None or host.pushed != (
@@ -306,6 +308,13 @@ class ControllerState:
 
 def _claim_of(job: JobReport) -> Claim:
     return Claim(job.claimed or job.id, job.user)
+
+
+def _quiet_jobs(reports: Collection[JobReport], merged: Mapping[str, JobReport]) -> set[str]:
+    """A host is also quiet while it waits for other hosts' packets, so all hosts with flows must agree."""
+    with_flows = [job for job in reports if job.flows]
+    active = {job.id for job in with_flows if job.quiet <= PAUSE * (merged[job.id].ideal or math.inf)}
+    return {job.id for job in with_flows} - active
 
 
 def _shape(report: Report) -> list[tuple[str, list[FlowReport]]]:

@@ -7,6 +7,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from leveller.agent.agent import AgentOptions
 from leveller.agent.jobs import AgentJobs
 from leveller.controller.state import ControllerState
 from leveller.core.lazy import Lazy
@@ -23,6 +24,7 @@ class Job:
     work: Callable[[int, float], tuple[float, float]]
     start: float = 0.0
     reports: bool = True
+    over_tcp: bool = True  # else the agent does not see when it is quiet
     ends: list[tuple[float, float]] = field(default_factory=list)  # of each step: when, and its seconds alone
     shown: list[tuple[float, float | None]] = field(default_factory=list)
 
@@ -46,6 +48,7 @@ class Cluster:
 
     def __init__(self, jobs: list[Job], *, levelled: bool = True, window: float | None = None) -> None:
         self.jobs, self.now, self._poll_at = jobs, 0.0, 0.0 if levelled else math.inf
+        self._scan_at = 0.0
         self._agent = AgentJobs({}, Marking(), 300.0, window)
         self.state = ControllerState(Lazy(LowestRateFirst(6), None), Profiler())
         self.state.join("host", 0.0)
@@ -71,6 +74,10 @@ class Cluster:
     def _poll(self) -> None:
         agent, state, now = self._agent, self.state, self.now
         agent.flows({str(n): {self._flows[n]: ("link",)} for n, job in enumerate(self.jobs) if job.start <= now})
+        if now >= self._scan_at:
+            self._scan_at = now + AgentOptions.scan
+            computing = [n for n, job in enumerate(self.jobs) if job.ends and job.over_tcp and self._sends_at[n] > now]
+            agent.quiet = {str(n): now - self.jobs[n].ends[-1][0] for n in computing}
         state.report("host", agent.report(0, now), now)
         for levels in state.rank(now).values():
             agent.levels(levels, now)

@@ -1,0 +1,38 @@
+"""For how long a job has had no data in the network, which tells a checkpoint from starvation. Does no I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+
+from leveller.core.rate import LONGEST_PAUSE
+from leveller.jobs.sockets import Connection
+
+__all__ = ["Activity"]
+
+#: A connection that takes this many bytes between two scans carries data. Heartbeats, which never pause, take fewer.
+_DATA_BYTES = 64 << 10
+
+
+class Activity:
+    """Follows the TCP connections of a host's jobs from scan to scan."""
+
+    def __init__(self) -> None:
+        self._bytes: dict[int, int] = {}  # by inode
+        self._data_at: dict[int, float] = {}
+
+    def update(self, now: float, connections: Collection[Connection]) -> None:
+        """Takes in a scan of all connections."""
+        before, self._bytes = self._bytes, {each.inode: each.sent + each.received for each in connections}
+        self._data_at = {
+            inode: at for inode, at in self._data_at.items() if inode in self._bytes and now - at < LONGEST_PAUSE
+        }
+        for each in connections:
+            moved = self._bytes[each.inode] - before.get(each.inode, math.inf)
+            if max(0, moved) + each.undelivered >= _DATA_BYTES:
+                self._data_at[each.inode] = now
+
+    def quiet_seconds(self, of_job: Collection[Connection]) -> float:
+        """Returns 0 for a job whose data takes none of these connections, since it must take some other way."""
+        data = (each for each in of_job if each.inode in self._data_at)
+        return min((0.0 if each.undelivered else each.silent for each in data), default=0.0)
