@@ -101,7 +101,8 @@ class ProxySender final : public ProxyEnd {
     context_.before_send();
     // Other ends may still hold messages of earlier calls. If those do not move, their peers may be waiting for this
     // one.
-    yields_ = next_is_later() && std::exchange(yielded_at_, context_.sent) != context_.sent;
+    const bool is_later = next_is_later();
+    yields_ = is_later && std::exchange(yielded_at_, context_.sent_in_turn) != context_.sent_in_turn;
     if (yields_) return false;
     int& rail = rails_[moved_ % kSlots];
     const Result<SendPort*> port = port_on(rail);
@@ -115,6 +116,7 @@ class ProxySender final : public ProxyEnd {
     port_full_ = taken.ok() && !*taken;
     if (!taken.ok() || port_full_) return taken;
     rail = *std::exchange(next_rail_, std::nullopt);
+    if (!is_later) ++context_.sent_in_turn;
     return true;
   }
 
@@ -166,7 +168,7 @@ class ProxySender final : public ProxyEnd {
   std::array<Sent, kSlots> sent_;
   uint64_t returned_ = 0;             // messages whose slots the kernel has back
   std::optional<int> next_rail_;      // that the message at hand will name
-  uint64_t yielded_at_ = UINT64_MAX;  // the messages that all ends had sent then
+  uint64_t yielded_at_ = UINT64_MAX;  // the context's sent_in_turn then
   bool yields_ = false;
   bool port_full_ = false;
   bool has_lent_ = false;

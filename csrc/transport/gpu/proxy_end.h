@@ -40,6 +40,7 @@ struct ProxyContext {
   MultiRail& links;
   NicBuffers buffers = {};
   uint64_t sent = 0;                          // messages of all ends
+  uint64_t sent_in_turn = 0;                  // of them, those that had their own call's urgency
   std::function<void()> before_send = [] {};  // called when a kernel has posted the next one
 };
 

@@ -10,8 +10,10 @@
 #include <thread>
 #include <vector>
 
+#include "base/ids.h"
 #include "proxy_testing.h"
 #include "tcp_testing.h"
+#include "transport/rail/egress.h"
 #include "transport/rail/flow_counters.h"
 
 namespace theseus::proxy_test {
@@ -186,7 +188,11 @@ std::vector<uint64_t> keys_in_force_after_a_lag(const std::vector<uint64_t>& ann
   std::atomic<uint64_t> present{0};
   std::atomic<bool> posted{false};
   std::vector<uint64_t> keys(announced.size());
-  ProxyWorld world(3, 1, [&present](MultiRailOptions& options) {
+  // On a host of its own, no other process holds a message back.
+  const Result<std::unique_ptr<Egress>> egress = Egress::open("proxy-test-" + random_id().to_string());
+  EXPECT_TRUE(egress.ok());
+  ProxyWorld world(3, 1, [&](MultiRailOptions& options) {
+    options.egress = egress.ok() ? egress->get() : nullptr;
     options.background = nullptr;
     options.rank_anew = [&present](uint64_t key) { return Urgency{.key = present = key}; };
   });
