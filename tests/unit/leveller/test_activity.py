@@ -108,7 +108,7 @@ def test_a_quiet_job_is_still_overdue() -> None:
 
 def test_checkpoints_that_hide_among_contended_steps_are_no_loss() -> None:
     def error(*, over_tcp: bool) -> float:
-        saving = Job(lambda step, _: (0.4 + 3.0 * (step % 15 == 14), 0.6), over_tcp=over_tcp)
+        saving = Job(lambda step, _: (0.4 + 4.0 * (step % 12 == 11), 0.6), over_tcp=over_tcp)
         run([saving, *(Job(steady(0.5, 1.2, seed)) for seed in range(3))], 300)
         return abs(saving.mean_shown(100, 300) / saving.rate(100, 300) - 1)
 
