@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from theseus_py.healing.blame import Indices, Nic
-from theseus_py.healing.causes import SURVEY_SECONDS, Cause
+from theseus_py.healing.causes import DOUBT_SECONDS, SURVEY_SECONDS, Cause
 from theseus_py.healing.layout import rounded_down
 from theseus_py.healing.paths import AGAIN_SECONDS, KEPT_SECONDS, MARGIN, STARVED, Path, Paths, Reading
 
@@ -25,6 +25,7 @@ _LONGEST_HOLD_SECONDS = 64.0
 _DWELL_SECONDS = 1.0  # between two changes of what plans avoid
 _WORTH_A_CHANGE = 0.6  # a marked path's speed is lowered if it falls to this fraction
 _SLOW = 0.6  # a faster path is not worth a mark
+_MILD = 0.5  # a faster path or trunk is reported only after DOUBT_SECONDS
 _TRUNK_PAIRS = 3  # so many slow pairs of NICs on one rail are more likely one fault than several
 
 
@@ -37,6 +38,7 @@ class _Mark:
     has_detour: bool  # at that time
     limit: float  # the speed to which it holds its source
     best: float  # the highest rate of its readings
+    since: float  # when the path was first marked, without a fast probe afterwards
 
 
 class SlowPaths:
@@ -71,7 +73,7 @@ class SlowPaths:
             self._examine(now, path, self._paths.readings[path], nics)
         for host, _ in (*nics, *(end for path in self.marked for end in path)):
             self._marked_at[host] = now
-        self.found = (*self._network(avoidable), *self._ranks(now))
+        self.found = (*self._network(now, avoidable), *self._ranks(now))
         slowest_last = sorted(((self.marked[path].limit, path[0]) for path in avoidable), reverse=True)
         limits = {nic: limit for limit, nic in slowest_last if limit < 1}
         if limits == self.limits or now - self._changed_at < _DWELL_SECONDS:
@@ -122,11 +124,11 @@ class SlowPaths:
             and reading.rate <= _SLOW
             and self._is_confirmed(now, path, reading, nics)
         ):
-            hold = (
-                min(2 * self._tried[path].hold, _LONGEST_HOLD_SECONDS) if path in self._tried else _FIRST_HOLD_SECONDS
-            )
-            has_detour, limit = self._has_detour(path, nics), _limit(now, reading)
-            self.marked[path] = _Mark(self._speed(path), now, hold, reading.is_used, has_detour, limit, reading.rate)
+            hold, since = _FIRST_HOLD_SECONDS, now
+            if (earlier := self._tried.get(path)) is not None:
+                hold, since = min(2 * earlier.hold, _LONGEST_HOLD_SECONDS), earlier.since
+            speed, has_detour, limit = self._speed(path), self._has_detour(path, nics), _limit(now, reading)
+            self.marked[path] = _Mark(speed, now, hold, reading.is_used, has_detour, limit, reading.rate, since)
             return
         doubted = [end for end in zip(path, range(2), strict=True) if not paths.is_excused(end, reading)]
         if len(doubted) == 2 and now - reading.since < AGAIN_SECONDS / 2:
@@ -171,16 +173,23 @@ class SlowPaths:
                 return True
         return False
 
-    def _network(self, avoidable: Mapping[Path, float]) -> Iterator[Cause]:
+    def _network(self, now: float, avoidable: Mapping[Path, float]) -> Iterator[Cause]:
         left = {path: mark.speed for path, mark in self.marked.items() if mark.is_used}
         # A trunk of all rails leaves no detour. That of a single rail does, but slows many paths.
         for fewest, excluded in ((2, avoidable), (_TRUNK_PAIRS, {})):
             for sides in _cuts({(path[0][0], path[1][0]) for path in left if path not in excluded}):
                 across = [path for path in left if path not in excluded and path[0][0] in sides[0] + sides[1]]
                 if len({frozenset(path) for path in across}) >= fewest:
-                    yield Cause("trunk", (), statistics.median_low(map(left.pop, across)), sides=sides)
+                    speed = statistics.median_low(map(left.pop, across))
+                    if self._is_worth_reporting(now, across, speed):
+                        yield Cause("trunk", (), speed, sides=sides)
         for path, speed in sorted(left.items()):
-            yield Cause("path", path, speed, is_avoidable=path in avoidable)
+            if self._is_worth_reporting(now, [path], speed):
+                yield Cause("path", path, speed, is_avoidable=path in avoidable)
+
+    def _is_worth_reporting(self, now: float, paths: Iterable[Path], speed: float) -> bool:
+        """On a host that is short of CPU time, a healthy path can look mildly slow for some seconds."""
+        return speed <= _MILD or any(now - self.marked[path].since >= DOUBT_SECONDS for path in paths)
 
     def _ranks(self, now: float) -> Iterator[Cause]:
         """Names the host that all slow flows nearby have in common, if only the ranks find their paths slow."""

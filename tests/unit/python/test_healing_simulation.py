@@ -331,6 +331,18 @@ def test_plans_spare_the_source_of_a_slow_path_that_failover_does_not_avoid(
     check_recovery(job)
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_a_mildly_slow_path_is_reported_only_if_it_lasts(seed):
+    path = (1, 1), (2, 1)
+    job = Job(Shape(4, 2, True, False, False, True, direct=False), 125e6, seed)
+    warm_up(job)
+    job.set_faults([Fault("path", path, 0.555, (0,))])
+    assert job.run(30.0, lambda: job.leader.monitor._slow_paths.marked), job.story("it is not marked")
+    assert not job.run(15.0, lambda: ("path", path) in job.causes), job.story("it is reported early")
+    assert job.run(20.0, lambda: ("path", path) in job.causes), job.story("it is not reported")
+    check_recovery(job)
+
+
 def test_probes_of_nics_in_use_keep_to_their_budget(monkeypatch) -> None:
     job = Job(Shape(3, 3, False, False, False, True), 5e6)
     warm_up(job)
