@@ -275,7 +275,7 @@ class Monitor:
     def _choose_probes(self, now: float, window: Window, backlog: float) -> None:
         seen = self._seen
         # Probes would only slow such a job further, and its flows show when a NIC is fast again.
-        is_unsure = all(each.kind == "unsure" for each in self._causes.found + self._slow_paths.found)
+        is_unsure = all(each.kind == "unsure" for each in self._causes.found) and not self._slow_paths.has_lead
         is_futile = self._is_even and now - seen.even_since > SURVEY_SECONDS and is_unsure
         wanted = set() if is_futile else self._wanted_probes(now, window, backlog)
         wanted = set(filter(self._spared.isdisjoint, wanted))

@@ -51,13 +51,18 @@ class SlowPaths:
         self.limits: dict[Nic, float] = {}  # the load that plans may put on the sources of marked paths
         self._changed_at = -math.inf
         self._marked_at: dict[int, float] = {}  # by host: when it last had a marked NIC or path
+        self._accused: dict[int, float] = {}  # by host: since when it has seemed to have a slow rank
         self.found: tuple[Cause, ...] = ()
+        self.has_lead = False  # whether there is a cause, even one that is not in `found` yet
         self.probes: set[Path] = set()
 
     def update(self, now: float, nics: Collection[Nic]) -> bool:
         """Sets all public fields from the measurements and the marked NICs. Returns whether `limits` changed."""
         self.probes = set()
         self._tried = {path: mark for path, mark in self._tried.items() if now - mark.at < _LONGEST_HOLD_SECONDS}
+        for path, mark in self._tried.items():
+            if self._has_recovered(path, mark):
+                mark.since = math.inf  # a later mark begins anew
         for path, mark in list(self.marked.items()):
             self._review(now, path, mark, nics)
         avoidable = {path: mark.speed for path, mark in self.marked.items() if mark.is_used and mark.has_detour}
@@ -74,6 +79,7 @@ class SlowPaths:
         for host, _ in (*nics, *(end for path in self.marked for end in path)):
             self._marked_at[host] = now
         self.found = (*self._network(now, avoidable), *self._ranks(now))
+        self.has_lead = bool(self._accused) or any(mark.is_used for mark in self.marked.values())
         slowest_last = sorted(((self.marked[path].limit, path[0]) for path in avoidable), reverse=True)
         limits = {nic: limit for limit, nic in slowest_last if limit < 1}
         if limits == self.limits or now - self._changed_at < _DWELL_SECONDS:
@@ -126,7 +132,7 @@ class SlowPaths:
         ):
             hold, since = _FIRST_HOLD_SECONDS, now
             if (earlier := self._tried.get(path)) is not None:
-                hold, since = min(2 * earlier.hold, _LONGEST_HOLD_SECONDS), earlier.since
+                hold, since = min(2 * earlier.hold, _LONGEST_HOLD_SECONDS), min(earlier.since, now)
             speed, has_detour, limit = self._speed(path), self._has_detour(path, nics), _limit(now, reading)
             self.marked[path] = _Mark(speed, now, hold, reading.is_used, has_detour, limit, reading.rate, since)
             return
@@ -192,19 +198,25 @@ class SlowPaths:
         return speed <= _MILD or any(now - self.marked[path].since >= DOUBT_SECONDS for path in paths)
 
     def _ranks(self, now: float) -> Iterator[Cause]:
-        """Names the host that all slow flows nearby have in common, if only the ranks find their paths slow."""
+        """A congested trunk looks like a slow rank while its probes happen to be fast, which lasts a few seconds."""
+        self._accused = {host: self._accused.get(host, now) for host in self._hosts_of_slow_ranks(now)}
+        if self._accused and now - max(self._accused.values()) >= SURVEY_SECONDS:
+            yield Cause("rank", (), 1.0, sides=(tuple(sorted(self._accused)),))
+
+    def _hosts_of_slow_ranks(self, now: float) -> set[int]:
+        """Returns the hosts that all slow flows nearby have in common, if only the ranks find their paths slow."""
         paths = self._paths
         if not any(times > 1 for _, times in paths.hindered.values()):
-            return
+            return set()
         near = {host for path in paths.hindered for end in path for host, _ in (end, *paths.panel(end, ()))}
         # Probes can seem fast on a congested trunk, and flows that a plan has moved can seem slow.
         if any(now - self._marked_at.get(host, -math.inf) < SURVEY_SECONDS for host in near):
-            return
+            return set()
         recent = ((path, each) for path, each in paths.readings.items() if each.used_at >= now - AGAIN_SECONDS)
         slow = {path: each for path, each in recent if path[0][0] in near or path[1][0] in near}
-        hosts = set.intersection(*({path[0][0], path[1][0]} for path in (*paths.hindered, *slow)))
-        if hosts and not any(each.probes > 1 for each in slow.values()):
-            yield Cause("rank", (), 1.0, sides=(tuple(sorted(hosts)),))
+        if any(each.probes > 1 for each in slow.values()):
+            return set()
+        return set.intersection(*({path[0][0], path[1][0]} for path in (*paths.hindered, *slow)))
 
 
 def _limit(now: float, reading: Reading) -> float:

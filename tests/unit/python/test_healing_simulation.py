@@ -19,6 +19,7 @@ from theseus_py.agent.peers.probe import PROBE_SECONDS
 from theseus_py.healing.causes import Cause
 from theseus_py.healing.conclusions import Conclusions
 from theseus_py.healing.paths import KEPT_SECONDS, Paths, Probe
+from theseus_py.healing.slow_paths import SlowPaths
 
 SEEDS = os.environ.get("THESEUS_TEST_SEEDS", "1-24").split("-")
 ONCE_FAILED = (
@@ -341,6 +342,39 @@ def test_a_mildly_slow_path_is_reported_only_if_it_lasts(seed):
     assert not job.run(15.0, lambda: ("path", path) in job.causes), job.story("it is reported early")
     assert job.run(20.0, lambda: ("path", path) in job.causes), job.story("it is not reported")
     check_recovery(job)
+
+
+def test_a_mildly_slow_path_that_had_recovered_must_last_again():
+    path, paths = ((1, 1), (2, 1)), Paths(np.ones((4, 2), dtype=int))
+    slow_paths = SlowPaths(np.ones((4, 2), dtype=int), paths)
+
+    def run(seconds, rate):
+        """Returns when the path is reported, while both of its ends are fast with others."""
+        reported = []
+        for now in seconds:
+            if rate is not None:
+                paths.take_probe(now, path, Probe(rate))
+            if rate is not None and rate < 1:
+                paths.take_flow(now, 0.0, path, rate, (rate, rate), ())
+            for control in ((path[0], (3, 1)), ((0, 1), path[1])):
+                paths.take_probe(now + 0.5, control, Probe(1.0))
+            slow_paths.update(now + 0.5, ())
+            reported += [now] * len(slow_paths.found)
+        return reported
+
+    assert not run(range(8), 0.58) and path in slow_paths.marked
+    assert not run(range(8, 20), None) and not slow_paths.marked  # the mark expires
+    assert not run(range(20, 22), 1.0)
+    assert 42 <= run(range(22, 60), 0.58)[0] <= 50
+
+
+@pytest.mark.parametrize("seed", [0, 1, 98, 115])
+def test_a_congested_trunk_is_no_slow_rank(seed):
+    draw = random.Random(seed)
+    job = Job(Shape(4, draw.choice((3, 4)), True, False, draw.random() < 0.7, False, direct=False), 25e6, seed)
+    warm_up(job)
+    job.set_faults([Fault("trunk", frozenset({2, 3}), job.shape.rails / 2, (1,))])
+    assert not job.run(14.0, lambda: "rank" in dict(job.causes))
 
 
 def test_probes_of_nics_in_use_keep_to_their_budget(monkeypatch) -> None:
