@@ -38,7 +38,7 @@ class _Mark:
     has_detour: bool  # at that time
     limit: float  # the speed to which it holds its source
     best: float  # the highest rate of its readings
-    since: float  # when the path was first marked, without a fast probe afterwards
+    since: float  # when it was marked, less the length of earlier marks that no fast probe has followed
 
 
 class SlowPaths:
@@ -132,7 +132,8 @@ class SlowPaths:
         ):
             hold, since = _FIRST_HOLD_SECONDS, now
             if (earlier := self._tried.get(path)) is not None:
-                hold, since = min(2 * earlier.hold, _LONGEST_HOLD_SECONDS), min(earlier.since, now)
+                hold = min(2 * earlier.hold, _LONGEST_HOLD_SECONDS)
+                since -= max(0.0, earlier.at - earlier.since)
             speed, has_detour, limit = self._speed(path), self._has_detour(path, nics), _limit(now, reading)
             self.marked[path] = _Mark(speed, now, hold, reading.is_used, has_detour, limit, reading.rate, since)
             return
@@ -187,20 +188,20 @@ class SlowPaths:
                 across = [path for path in left if path not in excluded and path[0][0] in sides[0] + sides[1]]
                 if len({frozenset(path) for path in across}) >= fewest:
                     speed = statistics.median_low(map(left.pop, across))
-                    if self._is_worth_reporting(now, across, speed):
+                    if any(self._is_worth_reporting(now, path) for path in across):
                         yield Cause("trunk", (), speed, sides=sides)
         for path, speed in sorted(left.items()):
-            if self._is_worth_reporting(now, [path], speed):
+            if self._is_worth_reporting(now, path):
                 yield Cause("path", path, speed, is_avoidable=path in avoidable)
 
-    def _is_worth_reporting(self, now: float, paths: Iterable[Path], speed: float) -> bool:
+    def _is_worth_reporting(self, now: float, path: Path) -> bool:
         """On a host that is short of CPU time, a healthy path can look mildly slow for some seconds."""
-        return speed <= _MILD or any(now - self.marked[path].since >= DOUBT_SECONDS for path in paths)
+        return self.marked[path].speed <= _MILD or now - self.marked[path].since >= DOUBT_SECONDS
 
     def _ranks(self, now: float) -> Iterator[Cause]:
         """A congested trunk looks like a slow rank while its probes happen to be fast, which lasts a few seconds."""
         self._accused = {host: self._accused.get(host, now) for host in self._hosts_of_slow_ranks(now)}
-        if self._accused and now - max(self._accused.values()) >= SURVEY_SECONDS:
+        if self._accused and now - min(self._accused.values()) >= SURVEY_SECONDS:
             yield Cause("rank", (), 1.0, sides=(tuple(sorted(self._accused)),))
 
     def _hosts_of_slow_ranks(self, now: float) -> set[int]:

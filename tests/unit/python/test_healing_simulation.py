@@ -344,7 +344,8 @@ def test_a_mildly_slow_path_is_reported_only_if_it_lasts(seed):
     check_recovery(job)
 
 
-def test_a_mildly_slow_path_that_had_recovered_must_last_again():
+@pytest.mark.parametrize(("between", "first", "last"), [(1.0, 52, 60), (None, 36, 45)], ids=["fast", "unmeasured"])
+def test_only_the_time_of_a_mild_mark_counts_and_a_fast_probe_cancels_it(between, first, last):
     path, paths = ((1, 1), (2, 1)), Paths(np.ones((4, 2), dtype=int))
     slow_paths = SlowPaths(np.ones((4, 2), dtype=int), paths)
 
@@ -364,8 +365,8 @@ def test_a_mildly_slow_path_that_had_recovered_must_last_again():
 
     assert not run(range(8), 0.58) and path in slow_paths.marked
     assert not run(range(8, 20), None) and not slow_paths.marked  # the mark expires
-    assert not run(range(20, 22), 1.0)
-    assert 42 <= run(range(22, 60), 0.58)[0] <= 50
+    assert not run(range(20, 32), between)
+    assert first <= run(range(32, 70), 0.58)[0] <= last
 
 
 @pytest.mark.parametrize("seed", [0, 1, 98, 115])
