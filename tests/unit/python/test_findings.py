@@ -182,6 +182,18 @@ def test_what_the_host_knows_replaces_the_monitors_suspicions(known, is_slow):
     assert findings.unexplained(claims, {"B": "b"}, NetworkEvents()) == left
 
 
+@pytest.mark.parametrize(
+    ("kind", "health", "host", "is_told"),
+    [("unsure", 0.5, "B", False), ("unsure", 0.0, "B", True), ("unsure", 0.5, "C", True), ("path", 0.5, "B", True)],
+)
+def test_a_shared_nic_explains_mere_suspects_among_the_other_nics_of_its_host(kind, health, host, is_told):
+    findings, ends = FindingList(), [{"host": each, "nic": "eth0"} for each in ("A", host)]
+    tell(findings, 1, [replace(DOWN, kind="shared", severity="note")])
+    claims = Findings(causes=[{"kind": kind, "health": health, "nics": ends}])
+    left = findings.unexplained(claims, {each: each.lower() for each in "ABC"}, NetworkEvents())
+    assert left.causes == claims.causes * is_told
+
+
 def test_a_low_priority_explains_slow_paths_but_no_dead_path_and_no_proven_nic():
     found = [{"kind": kind, "health": left} for kind, left in (("path", 0.1), ("path", 0.0), ("host", 0.1))]
     claims = Findings(slow=[{"host": "B", "nic": "eth1"}], causes=found)

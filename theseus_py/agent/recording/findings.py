@@ -122,7 +122,10 @@ class FindingList:
         def is_explained(cause: Mapping[str, Any]) -> bool:
             if yields and _may_be_congestion(cause):
                 return True
-            hosts = (place(each)[0] for side in cause.get("sides", ()) for each in side)
+            hosts = [place(each)[0] for side in cause.get("sides", ()) for each in side]
+            if cause.get("kind") == "unsure" and cause["health"] > 0:
+                # Suspects may rest on flows alone, and those of a host's other NICs wait for the shared one.
+                hosts += [place(each)[0] for each in cause["nics"]]
             return not (known.isdisjoint(map(place, cause.get("nics", ()))) and crowded.isdisjoint(hosts))
 
         slow = [each for each in found.slow if place(each) not in shared or told.is_slow(*place(each))]
