@@ -184,7 +184,7 @@ def test_what_the_host_knows_replaces_the_monitors_suspicions(known, is_slow):
 
 @pytest.mark.parametrize(
     ("kind", "health", "host", "is_told"),
-    [("unsure", 0.5, "B", False), ("unsure", 0.0, "B", True), ("unsure", 0.5, "C", True), ("path", 0.5, "B", True)],
+    [("unsure", 0.5, "B", False), ("unsure", 0.1, "B", True), ("unsure", 0.5, "C", True), ("path", 0.5, "B", True)],
 )
 def test_a_shared_nic_explains_mere_suspects_among_the_other_nics_of_its_host(kind, health, host, is_told):
     findings, ends = FindingList(), [{"host": each, "nic": "eth0"} for each in ("A", host)]

@@ -369,6 +369,31 @@ def test_only_the_time_of_a_mild_mark_counts_and_a_fast_probe_cancels_it(between
     assert first <= run(range(32, 70), 0.58)[0] <= last
 
 
+@pytest.mark.parametrize(("slowest", "kinds"), [(0.58, []), (0.3, ["trunk"])])
+def test_one_severe_path_lets_a_mildly_slow_trunk_be_reported_at_once(slowest, kinds):
+    paths = Paths(np.ones((4, 1), dtype=int))
+    slow_paths = SlowPaths(np.ones((4, 1), dtype=int), paths)
+    across = {(0, 2): slowest, (0, 3): 0.58, (1, 2): 0.58, (1, 3): 0.58}
+    for now in range(10):
+        for (source, target), rate in across.items():
+            paths.take_probe(now, path := ((source, 0), (target, 0)), Probe(rate))
+            paths.take_flow(now, 0.0, path, rate, (rate, rate), ())
+        for source, target in ((0, 1), (1, 0), (2, 3), (3, 2)):
+            paths.take_probe(now + 0.5, ((source, 0), (target, 0)), Probe(1.0))
+        slow_paths.update(now + 0.5, ())
+    assert len(slow_paths.marked) == len(across)
+    assert [each.kind for each in slow_paths.found] == kinds
+
+
+def test_a_second_suspect_that_comes_and_goes_does_not_hide_a_slow_rank(monkeypatch):
+    slow_paths, reported = SlowPaths(np.ones((4, 2), dtype=int), Paths(np.ones((4, 2), dtype=int))), []
+    monkeypatch.setattr(slow_paths, "_hosts_of_slow_ranks", lambda now: {1, 2} if now % 2 else {1})
+    for now in range(10):
+        slow_paths.update(now, ())
+        reported += [now] * len(slow_paths.found)
+    assert reported == [6, 7, 8, 9]
+
+
 @pytest.mark.parametrize("seed", [0, 1, 98, 115])
 def test_a_congested_trunk_is_no_slow_rank(seed):
     draw = random.Random(seed)

@@ -20,6 +20,7 @@ __all__ = ["FindingList", "low_priority_notes"]
 _CLEARED = {False: "resolved", True: "the job has recovered from this"}
 _RETELL_SECONDS = 30.0
 _COST_CHANGE = 1.5
+_TOO_SLOW_FOR_WAITING = 0.25  # the ends of a cable are only ever suspects, so severe ones must always be listed
 _INHERITED_SECONDS = 30.0  # in which a new leader's analyses may find again what the last one has told
 
 
@@ -123,7 +124,7 @@ class FindingList:
             if yields and _may_be_congestion(cause):
                 return True
             hosts = [place(each)[0] for side in cause.get("sides", ()) for each in side]
-            if cause.get("kind") == "unsure" and cause["health"] > 0:
+            if cause.get("kind") == "unsure" and cause["health"] > _TOO_SLOW_FOR_WAITING:
                 # Suspects may rest on flows alone, and those of a host's other NICs wait for the shared one.
                 hosts += [place(each)[0] for each in cause["nics"]]
             return not (known.isdisjoint(map(place, cause.get("nics", ()))) and crowded.isdisjoint(hosts))
