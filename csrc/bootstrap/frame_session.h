@@ -125,6 +125,8 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   // Ends it now, for a peer that has not proved who it is. What the kernel has taken is still sent.
   void drop();
   bool is_connected() const { return connection_ != nullptr; }
+  // The connection's socket, for its options; -1 while there is none. on_connect tells of each new one.
+  int fd() const { return connection_ != nullptr ? connection_->fd() : -1; }
   // The address of the latest connection's other end.
   const Address& peer() const { return proven_; }
   bool is_open() const { return state_ == State::Open; }

@@ -48,6 +48,7 @@ class FrameConnection : public std::enable_shared_from_this<FrameConnection> {
   bool was_reset() const { return was_reset_; }
   const std::string& peer() const { return peer_; }
   Address remote_address() const { return socket_.remote_address(); }
+  int fd() const { return socket_.fd(); }
 
  private:
   FrameConnection(EventLoop& loop, Socket socket, size_t max_bytes, size_t max_queued, Callbacks callbacks);

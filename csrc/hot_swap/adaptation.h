@@ -53,6 +53,8 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   // For one that did not start so; it takes effect after the next agreement. All ranks call it.
   void fail_open();
   bool fails_open() const { return fails_open_; }
+  // See AgreementLinks::mark_with().
+  void mark_agreements_with(std::function<Mark()> current) { links_->mark_with(std::move(current)); }
   // Requests run plans or relays, so it follows the context even while no schedule is published.
   void keep_active() { is_kept_active_ = true; }
   // Whether the tuner needs agreed_time_us() to advance. Floating agreements otherwise leave it, unless a policy may.

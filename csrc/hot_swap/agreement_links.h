@@ -13,6 +13,7 @@
 
 #include "base/ids.h"
 #include "base/result.h"
+#include "priority/coflow.h"
 #include "schedule/topology.h"
 #include "transport/peer.h"
 
@@ -34,6 +35,10 @@ class AgreementLinks {
 
   // From now on, a peer that is out of reach is waited for: see ControlPlane::fail_open().
   void fail_open();
+
+  // From now on, messages carry the priority that `current` returns on the watch thread, if it returns one. A call
+  // waits for its agreement, so that must not queue behind less urgent traffic.
+  void mark_with(std::function<Mark()> current);
 
   // From any thread. A message to a rank that has ended is dropped.
   void send(int to, Kind kind, std::string bytes);

@@ -5,6 +5,7 @@
 
 #include "base/env.h"
 #include "base/notice.h"
+#include "ranks/priority/coflow.h"
 
 namespace theseus {
 namespace {
@@ -35,8 +36,10 @@ Status ContextSync::start(PlanCheck fits) {
   Result<std::shared_ptr<Adaptation>> started =
       Adaptation::start(team.id, team.rank, team.peers, team.topology, team.on_one_host() ? team.links.get() : nullptr,
                         std::move(fits), team.is_replaceable, has_nccl(team.library));
-  if (started.ok()) adaptation_ = std::move(*started);
-  return started.status();
+  if (!started.ok()) return started.status();
+  adaptation_ = std::move(*started);
+  adaptation_->mark_agreements_with([] { return coflows_in_use() ? Ranking().most_urgent() : Mark{}; });
+  return {};
 }
 
 Result<bool> ContextSync::arrive(uint64_t position, uint64_t id) {

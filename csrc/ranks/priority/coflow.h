@@ -60,6 +60,8 @@ class Ranking {
   Urgency of(uint64_t key) const;
   // The same at the lowest level of jobs.
   Urgency yielding(uint64_t key) const;
+  // The mark of the job's first class.
+  Mark most_urgent() const { return marks_[0]; }
 
  private:
   Ranking(uint32_t changes, const MarkedClasses& marked);

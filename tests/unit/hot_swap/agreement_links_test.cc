@@ -2,8 +2,11 @@
 #include "hot_swap/agreement_links.h"
 
 #include <gtest/gtest.h>
+#include <netinet/in.h>
 #include <sys/socket.h>
 
+#include <algorithm>
+#include <atomic>
 #include <chrono>
 #include <cstdlib>
 #include <thread>
@@ -87,6 +90,42 @@ TEST(AgreementLinks, DropWhatIsSentToARankThatHasClosedItsLinks) {
   links->send(1, Kind::Wake, "");
   for (const Deadline deadline = Deadline::after(30); !links->flushed() && !deadline.expired();) links->flush();
   EXPECT_TRUE(links->flushed());
+}
+
+// Of this process's connections to a listener; -1 if there is none.
+int highest_dscp_towards(const Address& listener) {
+  int highest = -1;
+  for (int fd = 3; fd < 1024; ++fd) {
+    sockaddr_in peer{};
+    socklen_t length = sizeof peer;
+    if (getpeername(fd, reinterpret_cast<sockaddr*>(&peer), &length) != 0) continue;
+    if (peer.sin_family == AF_UNIX || ntohs(peer.sin_port) != listener.port()) continue;
+    int value = 0;
+    length = sizeof value;
+    if (getsockopt(fd, IPPROTO_IP, IP_TOS, &value, &length) == 0) highest = std::max(highest, value >> 2);
+  }
+  return highest;
+}
+
+TEST(AgreementLinks, MessagesCarryTheCurrentPriority) {
+  const Address listener = ProcessServer::get().value()->loopback_address();
+  std::vector<Peer> peers(2);
+  for (Peer& peer : peers) peer.server = {listener};
+  const CommId communicator = random_id();
+  std::atomic<int> received{0};
+  std::atomic<uint8_t> priority{Mark::kNoPriority};
+  const auto count = [&](int, Kind, const std::string&) { ++received; };
+  const auto sender = AgreementLinks::open(communicator, 0, peers, count).value();
+  const auto receiver = AgreementLinks::open(communicator, 1, peers, count).value();
+  sender->mark_with([&] { return Mark{.priority = priority}; });
+  for (const Mark mark : {Mark{}, Mark{.priority = 40}, Mark{.priority = 16}, Mark{}}) {
+    priority = mark.priority;
+    const int before = received;
+    sender->send(1, Kind::Agreement, "");
+    for (const Deadline deadline = Deadline::after(30); received == before && !deadline.expired();)
+      std::this_thread::yield();
+    EXPECT_EQ(highest_dscp_towards(listener), mark.dscp());
+  }
 }
 
 TEST(AgreementLinks, NameAPeerToWhichNoPathWorks) {
