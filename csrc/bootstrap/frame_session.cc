@@ -13,6 +13,7 @@
 #include <utility>
 
 #include "base/log.h"
+#include "base/os/dscp.h"
 #include "base/os/per_process.h"
 #include "base/result.h"
 #include "base/wire.h"
@@ -107,6 +108,10 @@ FrameSession::FrameSession(ProcessServer& server, const Hello& hello, bool dials
   for (size_t index = 0; index < options_.sources.size(); ++index)
     targets_.push_back({options_.addresses.at(index), ""});
   add_addresses(options_.addresses);
+}
+
+void FrameSession::set_dscp(uint8_t dscp) {
+  if (std::exchange(dscp_, dscp) != dscp && connection_ != nullptr) set_socket_dscp(connection_->fd(), dscp);
 }
 
 void FrameSession::add_addresses(const std::vector<Address>& addresses) {
@@ -381,6 +386,7 @@ void FrameSession::adopt(AttemptRef attempt) {
   stop_search();
   while (!attempts_.empty()) discard(attempts_.begin());
   proven_ = connection_->remote_address();
+  if (dscp_ != 0) set_socket_dscp(connection_->fd(), dscp_);
   was_closed_ = false;
   if (ever_heard_) THESEUS_INFO(kLogBootstrap, "resumed the control connection with %s", connection_->peer().c_str());
   heard();

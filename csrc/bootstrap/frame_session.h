@@ -96,6 +96,8 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   // While set, a peer on another host counts as gone only after both a clean end and a refusal. A proxy can cause the
   // first, and a firewall the second.
   void set_persistent(bool persistent) { is_persistent_ = persistent; }
+  // For the packets of this end, on this connection and on later ones.
+  void set_dscp(uint8_t dscp);
   // Further listeners of the peer.
   void add_addresses(const std::vector<Address>& addresses);
 
@@ -125,8 +127,6 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   // Ends it now, for a peer that has not proved who it is. What the kernel has taken is still sent.
   void drop();
   bool is_connected() const { return connection_ != nullptr; }
-  // The connection's socket, for its options; -1 while there is none. on_connect tells of each new one.
-  int fd() const { return connection_ != nullptr ? connection_->fd() : -1; }
   // The address of the latest connection's other end.
   const Address& peer() const { return proven_; }
   bool is_open() const { return state_ == State::Open; }
@@ -199,6 +199,7 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   bool ever_heard_ = false;
   bool reached_ = false;
   bool is_persistent_ = false;
+  uint8_t dscp_ = 0;
   bool was_closed_ = false;  // the lost connection, cleanly
   bool expects_resumes_ = options_.sets_up;
   const uint64_t begun_ns_ = now_ns();

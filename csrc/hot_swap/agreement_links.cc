@@ -16,7 +16,6 @@
 #include "bootstrap/frame_session.h"
 #include "bootstrap/process_server.h"
 #include "transport/rail_map.h"
-#include "transport/tcp/traffic_class.h"
 
 namespace theseus {
 namespace {
@@ -35,7 +34,6 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   };
   struct Link {
     std::array<Path, kMaxPaths> paths;
-    std::array<std::optional<TrafficClass>, kMaxPaths> classes;  // of the paths' connections, once they are marked
     uint64_t next = 0;
     size_t unsent = 0;  // messages that no connection has taken yet
   };
@@ -46,7 +44,8 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   std::optional<RailMap> rail_map;  // of `peers`
   std::map<int, std::vector<RailPair>> rails;
   Receive receive;
-  std::function<Mark()> current_mark;
+  // Not through TrafficClass: LEVELLER would count these connections towards the process's level.
+  std::function<Mark()> current_mark = [] { return Mark{}; };
   ProcessServer* server = nullptr;
   std::map<int, Link> outgoing;
   std::map<int, Link> incoming;
@@ -60,7 +59,6 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   void accept(const Hello& hello, Socket socket);
   void take(int from, const Frame& frame);
   void send(int to, Kind kind, const std::string& bytes);
-  void mark(Link& link, size_t path) const;
   void settle(Link& link);
   void dial(int to, size_t path);
   Status check_paths(int to, const Link& link) const;
@@ -102,11 +100,10 @@ FrameSession::Options AgreementLinks::State::options_for(int other, size_t path)
   options.on_end = [](FrameSession::End, const std::string&) {};
   if (timer == 0) {
     timer = server->loop().add_timer(heartbeat_period(options.timeout), [self = shared_from_this()] {
-      // A heartbeat of a lower class would hold up the messages behind it.
-      for (auto& [to, link] : self->outgoing) {
-        for (size_t each = 0; each < kMaxPaths; ++each) self->mark(link, each);
-      }
-      self->for_each_session([](FrameSession& session) { session.heartbeat(); });
+      self->for_each_session([dscp = self->current_mark().dscp()](FrameSession& session) {
+        session.set_dscp(dscp);
+        session.heartbeat();
+      });
     });
   }
   return options;
@@ -153,21 +150,11 @@ void AgreementLinks::State::send(int to, Kind kind, const std::string& bytes) {
       Frame{static_cast<uint32_t>(kind), WireWriter().number(link.next++).raw(bytes).take()});
   for (size_t path = 0; path < std::clamp<size_t>(rails_to(to).size(), 1, kMaxPaths); ++path) {
     if (link.paths[path].session == nullptr) dial(to, path);
-    mark(link, path);
+    link.paths[path].session->set_dscp(current_mark().dscp());
     std::shared_ptr(link.paths[path].session)->send(frame);  // a copy: its end may reset the path's
   }
   ++link.unsent;
   settle(link);
-}
-
-// A connection that has never had a priority is left to LEVELLER's agent, which marks it with the job's level.
-void AgreementLinks::State::mark(Link& link, size_t path) const {
-  const std::shared_ptr<FrameSession>& session = link.paths[path].session;
-  if (current_mark == nullptr || session == nullptr || session->fd() < 0) return;
-  const Mark wanted = current_mark();
-  std::optional<TrafficClass>& own = link.classes[path];
-  if (!own.has_value() && wanted.has_priority()) own.emplace().join(session->fd());
-  if (own.has_value()) own->set(wanted.dscp());
 }
 
 void AgreementLinks::State::settle(Link& link) {
@@ -186,13 +173,8 @@ void AgreementLinks::State::dial(int to, size_t path) {
                     .rail = static_cast<int32_t>(path),
                     .channel = own.generation++};
   FrameSession::Options options = options_for(to, path);
-  options.on_connect = [self = weak_from_this(), to, path] {
-    const auto state = self.lock();
-    if (state == nullptr) return;
-    Link& link = state->outgoing[to];
-    link.classes[path].reset();
-    state->mark(link, path);
-    state->settle(link);
+  options.on_connect = [self = weak_from_this(), to] {
+    if (const auto state = self.lock()) state->settle(state->outgoing[to]);
   };
   options.on_end = [self = weak_from_this(), to, path](FrameSession::End how, const std::string& why) {
     const auto state = self.lock();

@@ -59,6 +59,22 @@ alone = communicator.shrink([1], abort=True)
 signal.pause()
 """
 
+_TAGGED_RANK = """
+import contextlib, pathlib, socket, sys, time
+import numpy as np
+import hermod, theseus_py
+folder, stop = pathlib.Path(sys.argv[1]), np.zeros(1, np.int32)
+with theseus_py.Communicator.from_env() as communicator:
+    hermod.bind(communicator, "dp")
+    while not stop[0]:
+        stop[0] = (folder / "stop").exists()
+        communicator.all_reduce(stop)
+        for fd in range(3, 200):
+            with contextlib.suppress(OSError), socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as each:
+                (folder / f"{communicator.rank} has {each.getsockopt(socket.IPPROTO_IP, socket.IP_TOS) >> 2}").touch()
+        time.sleep(0.02)
+"""
+
 _CARVING_RANK = """
 import pathlib, signal, sys, time
 import numpy as np
@@ -188,6 +204,16 @@ def test_ranks_start_keep_and_end_their_agents(job: Job) -> None:
     assert [rank.returncode for rank in job.ranks] == [0, 0]
     eventually(lambda: not job.agents(), "the agents end")
     eventually(lambda: not (job.folder / "state").exists(), "and leave no file")
+
+
+@pytest.mark.slow
+def test_agreements_travel_in_the_first_class_of_a_job_whose_data_is_in_the_last(tmp_path: Path) -> None:
+    job = Job(tmp_path, _TAGGED_RANK)
+    try:
+        eventually(lambda: len(list(tmp_path.glob("? has 40"))) == 2, "both ranks have a connection with CS5")
+    finally:
+        job.close()
+    assert [rank.returncode for rank in job.ranks] == [0, 0]
 
 
 @pytest.mark.slow

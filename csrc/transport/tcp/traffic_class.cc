@@ -1,7 +1,6 @@
 #include "transport/tcp/traffic_class.h"
 
 #include <netinet/in.h>
-#include <netinet/ip.h>
 #include <sys/socket.h>
 
 #include <atomic>
@@ -9,6 +8,7 @@
 #include <mutex>
 #include <set>
 
+#include "base/os/dscp.h"
 #include "base/os/per_process.h"
 
 namespace theseus {
@@ -68,18 +68,9 @@ void TrafficClass::leave() {
   name_ = {};
 }
 
-// IPv4 over a socket of IPv6 has the one of IPv4, so both are set there. The kernel keeps ECN's bits of a TCP socket
-// whatever they are here.
 void TrafficClass::change(uint8_t dscp) {
   dscp_ = dscp;
-  if (fd_ < 0) return;
-  const int value = (dscp & 63) << 2;
-  setsockopt(fd_, IPPROTO_IP, IP_TOS, &value, sizeof value);
-  int family = 0;
-  socklen_t length = sizeof family;
-  if (getsockopt(fd_, SOL_SOCKET, SO_DOMAIN, &family, &length) == 0 && family == AF_INET6) {
-    setsockopt(fd_, IPPROTO_IPV6, IPV6_TCLASS, &value, sizeof value);
-  }
+  if (fd_ >= 0) set_socket_dscp(fd_, dscp);
 }
 
 void ClassedConnections::begin() { class_registry().asked.store(true, std::memory_order_relaxed); }

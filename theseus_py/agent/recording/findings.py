@@ -20,7 +20,7 @@ __all__ = ["FindingList", "low_priority_notes"]
 _CLEARED = {False: "resolved", True: "the job has recovered from this"}
 _RETELL_SECONDS = 30.0
 _COST_CHANGE = 1.5
-_TOO_SLOW_FOR_WAITING = 0.25  # the ends of a cable are only ever suspects, so severe ones must always be listed
+_TOO_SLOW_FOR_WAITING = 0.25  # a cable's ends are only ever suspects, so no other NIC may explain them this far
 _INHERITED_SECONDS = 30.0  # in which a new leader's analyses may find again what the last one has told
 
 
