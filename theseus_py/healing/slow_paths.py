@@ -59,10 +59,7 @@ class SlowPaths:
     def update(self, now: float, nics: Collection[Nic]) -> bool:
         """Sets all public fields from the measurements and the marked NICs. Returns whether `limits` changed."""
         self.probes = set()
-        self._tried = {path: mark for path, mark in self._tried.items() if now - mark.at < _LONGEST_HOLD_SECONDS}
-        for path, mark in self._tried.items():
-            if self._has_recovered(path, mark):
-                mark.since = math.inf  # a later mark begins anew
+        self._review_ended_marks(now)
         for path, mark in list(self.marked.items()):
             self._review(now, path, mark, nics)
         avoidable = {path: mark.speed for path, mark in self.marked.items() if mark.is_used and mark.has_detour}
@@ -90,6 +87,12 @@ class SlowPaths:
     def ends_beside(self, nic: Nic) -> bool:
         """Whether a marked path ends at another NIC of the same host."""
         return any(end[0] == nic[0] and end != nic for path in self.marked for end in path)
+
+    def _review_ended_marks(self, now: float) -> None:
+        self._tried = {path: mark for path, mark in self._tried.items() if now - mark.at < _LONGEST_HOLD_SECONDS}
+        for path, mark in self._tried.items():
+            if self._has_recovered(path, mark):
+                mark.since = math.inf  # a later mark begins anew
 
     def _review(self, now: float, path: Path, mark: _Mark, nics: Collection[Nic]) -> None:
         paths = self._paths
