@@ -14,7 +14,12 @@ import torch.distributed as dist
 from benchmarks.rigs.programs.run import Run
 
 # Their libraries take seconds to import.
-MODULES = {"llama": "hugging_face", "trainer": "hugging_face", "megatron": "megatron_gpt"}
+MODULES = {
+    "llama": "hugging_face",
+    "trainer": "hugging_face",
+    "megatron": "megatron_gpt",
+    "megatron_moe": "megatron_gpt",
+}
 
 
 def main() -> None:

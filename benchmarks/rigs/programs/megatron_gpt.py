@@ -23,6 +23,7 @@ from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
 from megatron.core.pipeline_parallel import get_forward_backward_func
 from megatron.core.tensor_parallel import model_parallel_cuda_manual_seed
 from megatron.core.transformer import TransformerConfig
+from megatron.core.transformer.moe import moe_utils
 from torch import Tensor
 
 from benchmarks.rigs.programs.run import LEARNING_RATE, VOCABULARY, Run
@@ -43,7 +44,7 @@ def _draw_weights(model: Any, ways: int) -> None:
         weight.data.copy_(whole.chunk(parts, dim)[parallel_state.get_tensor_model_parallel_rank() % parts])
 
 
-def _model(run: Run, ways: int) -> Any:
+def _model(run: Run, ways: int, experts: int | None = None) -> Any:
     config = TransformerConfig(
         num_layers=run.layers,
         hidden_size=run.width,
@@ -52,12 +53,16 @@ def _model(run: Run, ways: int) -> Any:
         attention_dropout=0.0,
         tensor_model_parallel_size=ways,
         pipeline_model_parallel_size=ways,
+        num_moe_experts=experts,
+        expert_model_parallel_size=parallel_state.get_expert_model_parallel_world_size(),
+        moe_token_dispatcher_type="alltoall",
         pipeline_dtype=torch.float32,
         use_cpu_initialization=True,
         finalize_model_grads_func=finalize_model_grads,
     )
     first, last = parallel_state.is_pipeline_first_stage(), parallel_state.is_pipeline_last_stage()
-    model = GPTModel(config, get_gpt_layer_local_spec(), VOCABULARY, run.tokens, pre_process=first, post_process=last)
+    layer = get_gpt_layer_local_spec(experts)
+    model = GPTModel(config, layer, VOCABULARY, run.tokens, pre_process=first, post_process=last)
     _draw_weights(model, ways)
     return DistributedDataParallel(config, DistributedDataParallelConfig(), model.to(run.device))
 
@@ -74,7 +79,18 @@ def megatron(run: Run) -> None:
     ways = min(2, dist.get_world_size())
     parallel_state.initialize_model_parallel(ways, ways, order="tp-cp-ep-pp-dp")
     model_parallel_cuda_manual_seed(0)
-    model = _model(run, ways)
+    _train(run, _model(run, ways), ways)
+
+
+def megatron_moe(run: Run) -> None:
+    """Four experts in each layer, which pairs of ranks share."""
+    vars(moe_utils).setdefault("te_general_gemm", None)  # 0.16.1 leaves it undefined without Transformer Engine
+    parallel_state.initialize_model_parallel(expert_model_parallel_size=2)
+    model_parallel_cuda_manual_seed(0)
+    _train(run, _model(run, ways=1, experts=4), ways=1)
+
+
+def _train(run: Run, model: Any, ways: int) -> None:
     optimizer = get_megatron_optimizer(OptimizerConfig(lr=LEARNING_RATE), [model])
     own = range(parallel_state.get_data_parallel_rank(), _SAMPLES, parallel_state.get_data_parallel_world_size())
     for step in range(1, run.steps + 1):
