@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from itertools import count, islice
 from pathlib import Path
@@ -25,6 +26,7 @@ class JobLogs:
         self._numbers = count()
         self._followers: dict[FileId, tuple[int, Follower]] = {}
         self._counted = False
+        self._polled = math.inf
         if named is not None:
             self.follow({(0, 0): named})
 
@@ -42,9 +44,11 @@ class JobLogs:
 
     def poll(self, now: float) -> list[Iteration]:
         """Returns the iterations that were logged since the last call."""
-        found = [
-            each for number, log in self._followers.values() for each in self._parser.feed(log.read(), now, number)
-        ]
+        new = [(number, log, data) for number, log in self._followers.values() if (data := log.read())]
+        # The time of the poll would round short steps to its period. A file server's clock may be far off.
+        written = now - min((log.idle_seconds() for _, log, _ in new), default=0.0)
+        written, self._polled = max(written, min(self._polled, now)), now
+        found = [each for number, _, data in new for each in self._parser.feed(data, written, number)]
         self._counted |= bool(found)
         return found
 

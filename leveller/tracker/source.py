@@ -56,6 +56,13 @@ class Follower:
             self._from_end = True  # what it held was read already
             return b""
 
+    def idle_seconds(self) -> float:
+        """Returns how long ago the file was last written, by its file system's clock; 0 where that is unknown."""
+        with suppress(OSError):
+            if self._descriptor is not None and stat.S_ISREG((held := os.fstat(self._descriptor)).st_mode):
+                return max(0.0, time.time() - held.st_mtime)
+        return 0.0
+
     def close(self) -> None:
         descriptor, self._descriptor = self._descriptor, None
         if descriptor is not None:
