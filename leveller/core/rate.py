@@ -94,6 +94,8 @@ class Progress:
             self._scale(1 / (1 + seconds / self._time_constant()))
             self._account(seconds, steps, now)
             self._end, self._stride, self._is_quiet = now, steps, False
+            # A step is learnt of after its end. Its pause must not also count for the next one.
+            self._pause_end, self._quiet_end = min(self._pause_end, now), min(self._quiet_end, now)
         else:
             self._add_hindered(steps)
         if (ideal := self.ideal.value) is not None and not 0 < self._price <= CHANGE * ideal:

@@ -69,9 +69,10 @@ with theseus_py.Communicator.from_env() as communicator:
     while not stop[0]:
         stop[0] = (folder / "stop").exists()
         communicator.all_reduce(stop)
-        for fd in range(3, 200):
-            with contextlib.suppress(OSError), socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as each:
-                (folder / f"{communicator.rank} has {each.getsockopt(socket.IPPROTO_IP, socket.IP_TOS) >> 2}").touch()
+        for fd in filter(pathlib.Path.is_socket, pathlib.Path("/proc/self/fd").iterdir()):
+            with contextlib.suppress(OSError), socket.fromfd(int(fd.name), socket.AF_INET, socket.SOCK_STREAM) as each:
+                if each.getsockopt(socket.IPPROTO_IP, socket.IP_TOS) >> 2 == 40:
+                    (folder / f"CS5 {each.getsockname()[1]} {each.getpeername()[1]}").touch()
         time.sleep(0.02)
 """
 
@@ -207,10 +208,15 @@ def test_ranks_start_keep_and_end_their_agents(job: Job) -> None:
 
 
 @pytest.mark.slow
-def test_agreements_travel_in_the_first_class_of_a_job_whose_data_is_in_the_last(tmp_path: Path) -> None:
+def test_agreements_travel_in_the_first_class_of_a_job_that_sends_only_gradients(tmp_path: Path) -> None:
     job = Job(tmp_path, _TAGGED_RANK)
+
+    def has_marked_both_ends() -> bool:
+        ports = {tuple(each.name.split()[1:]) for each in tmp_path.glob("CS5 *")}
+        return any(each[::-1] in ports for each in ports)
+
     try:
-        eventually(lambda: len(list(tmp_path.glob("? has 40"))) == 2, "both ranks have a connection with CS5")
+        eventually(has_marked_both_ends, "both ends of a connection send with CS5")
     finally:
         job.close()
     assert [rank.returncode for rank in job.ranks] == [0, 0]

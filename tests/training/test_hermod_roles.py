@@ -28,5 +28,5 @@ def test_megatron_with_experts():
         jobs.append(job)
     plain, tagged = jobs
     assert "groups: dp [0, 1, 2, 3], dp [0, 2], ep [0, 1]\n" in tagged.said(len(tagged.lines))
-    assert len(plain.steps(program)) == program.steps
+    assert len(plain.steps(program)) == len(tagged.steps(program)) == program.steps
     assert differences(tagged.steps(program), plain.steps(program), 0) == []
