@@ -42,7 +42,7 @@ class Stage(NamedTuple):
 
 STAGES = [
     Stage("gloo", "nothing of Theseus", None),
-    Stage("+ ResCCL", "compiled plans that use both NICs, and stay fixed", ["--no-healing"]),
+    Stage("+ ResCCL", "compiled plans that stay fixed, over a transport with failover", ["--no-healing"]),
     Stage("+ Theseus", "new plans around the slow NIC, swapped in while the jobs run", []),
     Stage("+ Hermod", "expert and pipeline traffic goes before gradients", ["--hermod"]),
     Stage("+ LEVELLER", "the job that has lost more goes first", ["--hermod"], has_leveller=True),
