@@ -53,7 +53,7 @@ Result<nccl::NetSurvey> survey_own_transport(const Process& process, const std::
     return Status::usage("the net plugin lacks LL128 over TCP on Arm (NCCL_LL128_C2C is not 0)");
   }
   const Devices devices(process.self, release);
-  if (devices.count() < 2) return Status::usage(kOnlyOneNic);
+  if (!is_useful_with(devices.count())) return Status::usage(kOnlyOneNic);
   for (const std::string& feature : {unserved_feature(process), minor_unserved_feature(process, devices, release)}) {
     if (!feature.empty()) return Status::usage("the net plugin lacks " + feature);
   }

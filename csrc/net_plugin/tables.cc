@@ -2,6 +2,8 @@
 
 #include <atomic>
 #include <climits>
+#include <cstdlib>
+#include <string_view>
 
 #include "base/log.h"
 #include "drivers/nccl/one_rank_guard.h"
@@ -486,11 +488,17 @@ const void* net_table(int version, const char* name, const void* of_site) {
   }
 }
 
+bool is_useful_with(int nics) {
+  const char* const hermod = std::getenv("HERMOD_AUTO");
+  return nics > 1 || (nics == 1 && hermod != nullptr && std::string_view(hermod) == "1");
+}
+
 std::string obstacle_after_init() {
   if (const std::string* const why = init_obstacle) return *why;
   int count = 0;
   count_devices(&count);
-  return count == 0 ? "NCCL has not loaded it" : count == 1 ? kOnlyOneNic : "";
+  if (count == 0) return "NCCL has not loaded it";
+  return is_useful_with(count) ? "" : kOnlyOneNic;
 }
 
 void guard_nccl(const void* in_nccl) {

@@ -11,6 +11,8 @@ namespace theseus::nccl_net {
 using nccl::kPluginName;
 
 inline constexpr const char* kOnlyOneNic = "there is only one NIC, so none could take over";
+// Whether the plugin is of any use with so many NICs. With one, it can only order traffic, as `--hermod` asks.
+bool is_useful_with(int nics);
 
 // See nccl::kNetPluginMark.
 extern "C" std::atomic<int> theseusNetPlugin;  // NOLINT(readability-identifier-naming)

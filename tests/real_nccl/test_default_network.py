@@ -139,6 +139,11 @@ def test_a_job_without_the_plugin_is_told_why(hosts, how, reason):
     assert re.search(f"{STAYS}.*{reason}", hosts.said())
 
 
+def test_hermod_gets_the_plugin_on_a_single_nic(hosts):
+    launcher = [*THESEUS, "run", "--hermod", "--"]
+    assert hosts.networks([ACROSS], {"NCCL_SOCKET_IFNAME": "=eth0"}, launcher=launcher) == ["Theseus"]
+
+
 @rare
 def test_a_sites_plugin_without_a_network_leaves_nccls_transport(hosts, tmp_path):
     site = {"NCCL_NET_PLUGIN": build_sockets(tmp_path / "site.so", 12)}
