@@ -498,7 +498,8 @@ std::string obstacle_after_init() {
   int count = 0;
   count_devices(&count);
   if (count == 0) return "NCCL has not loaded it";
-  return is_useful_with(count) ? "" : kOnlyOneNic;
+  // Around a site's plugin, no tags apply.
+  return (wrapped_plugin != nullptr ? count > 1 : is_useful_with(count)) ? "" : kOnlyOneNic;
 }
 
 void guard_nccl(const void* in_nccl) {
