@@ -81,11 +81,11 @@ class FlowReport(msgspec.Struct, frozen=True, array_like=True):
 class JobReport(msgspec.Struct, frozen=True):
     """A job as one host sees it.
 
-    completed: iterations since `elapsed` seconds ago; `ideal`: seconds of one alone, from `measured` ones, or None;
-    `rate`: R, None where unknown; `user`: who runs it; `claimed`: the name that it asks for, where `id` differs;
-    `problem`: why no iteration is counted; `due`: its ideal time should be measured again; `overdue`: it starves or
-    pauses; `quiet`: the seconds for which this host has had none of its data in the network, 0 if that is unknown. The
-    rest is from the jobs file.
+    completed: iterations since `elapsed` seconds ago, which is 0 if no rate may be estimated from them; `ideal`:
+    seconds of one alone, from `measured` ones, or None; `rate`: R, None where unknown; `user`: who runs it; `claimed`:
+    the name that it asks for, where `id` differs; `problem`: why no iteration is counted; `due`: its ideal time should
+    be measured again; `overdue`: it starves or pauses; `quiet`: the seconds for which this host has had none of its
+    data in the network, 0 if that is unknown. The rest is from the jobs file.
     """
 
     id: Name

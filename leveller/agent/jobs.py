@@ -195,13 +195,16 @@ class AgentJobs:
             for flow, path in self._flows[name].items()
         ]
         claim, problem = self._about.get(name, (Claim(name, ""), ""))
+        rate = job.record().rate(now)
+        # The controller estimates a missing rate from the elapsed time, which would hide a hang behind its past.
+        has_lost_rate = rate is None and job.progress.ideal.value is not None
         return JobReport(
             name,
-            completed=job.record().completed,
-            elapsed=max(0.0, now - job.progress.started) if job.pace is not None else 0.0,
+            completed=job.progress.completed,
+            elapsed=max(0.0, now - job.progress.started) if job.pace is not None and not has_lost_rate else 0.0,
             ideal=job.progress.ideal.value,
             measured=job.progress.ideal.measured,
-            rate=job.progress.rate(now),
+            rate=rate,
             weight=facts.weight,
             gpus=facts.gpus,
             compute=facts.compute,

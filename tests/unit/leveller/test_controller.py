@@ -15,6 +15,7 @@ from leveller.core.levels import LowestRateFirst
 from leveller.core.marking import Marking
 from leveller.core.model import FiveTuple
 from leveller.core.profiling import Profiler
+from leveller.core.rate import LONGEST_PAUSE
 from leveller.wire import (
     Ask,
     BadMessage,
@@ -133,6 +134,24 @@ class TestAgentJobs:
         (job,) = jobs.report(3, 104.0).jobs
         assert (job.completed, job.elapsed, job.ideal) == (2, 4.0, 1.0)
         assert job.flows == [FlowReport(*ONE, ("x",))]
+
+    def test_a_job_that_hangs_after_a_long_run_is_shown_without_a_rate(self) -> None:
+        jobs, state = self.jobs(), ControllerState(LowestRateFirst(3), Profiler())
+        jobs.flows({"a": {ONE: ("x",)}})
+        state.join("h", 0)
+
+        def shown(now):
+            state.report("h", jobs.report(int(now), now), now)
+            for levels in state.rank(now).values():
+                jobs.levels(levels, now)
+            return state.status(now)["jobs"][0]["rate"]
+
+        for step in range(10_000):
+            jobs.iteration("a", step, float(step))
+        assert shown(10_000.0) == pytest.approx(1, abs=0.1)
+        assert shown(10_010.0 + LONGEST_PAUSE) is None
+        jobs.iteration("a", 10_000, 10_011.0 + LONGEST_PAUSE)
+        assert shown(10_011.0 + LONGEST_PAUSE) is not None
 
     def test_levels_belong_to_a_report(self) -> None:
         """Their order is that of its flows; levels of another report are left alone."""

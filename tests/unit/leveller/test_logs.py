@@ -6,7 +6,6 @@ import time
 import pytest
 
 from leveller.agent.logs import JobLogs
-from leveller.core.rate import Progress
 
 
 @pytest.mark.parametrize(
@@ -21,14 +20,3 @@ def test_a_step_has_the_time_of_its_write_within_the_last_two_polls(tmp_path, ag
     (step,) = logs.poll(10_000)
     assert step.time == pytest.approx(expected, abs=500)
     logs.close()
-
-
-def test_a_pause_that_is_noticed_after_its_step_has_ended_counts_once():
-    progress = Progress()
-    progress.set_first(0, is_first=True)
-    for now in (1, 2, 3):
-        progress.record(1, now)
-    progress.set_first(8.04, is_first=False)
-    progress.record(1, 8)
-    progress.record(1, 9.2)
-    assert not progress.ideal.is_due

@@ -200,3 +200,14 @@ class TestMarking:
 def test_slack_puts_off_until_it_is_used_up(level: int, started: float, slack: float, now: float) -> None:
     """Lowest inside the window, the controller's level before and after."""
     assert slackened(level, started, slack, now) == (0 if started <= now < started + slack else level)
+
+
+def test_a_pause_that_is_noticed_after_its_step_has_ended_counts_once():
+    progress = Progress()
+    progress.set_first(0, is_first=True)
+    for now in (1, 2, 3):
+        progress.record(1, now)
+    progress.set_first(8.04, is_first=False)
+    progress.record(1, 8)
+    progress.record(1, 9.2)
+    assert not progress.ideal.is_due
