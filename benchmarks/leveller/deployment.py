@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,16 @@ from benchmarks.rigs.machine import ROOT
 from theseus_py.testbed import Testbed
 from theseus_py.testbed.bed import HostProcess
 
-__all__ = ["Deployment"]
+__all__ = ["Deployment", "set_tcp"]
+
+
+def set_tcp(bed: Testbed, settings: Mapping[str, str]) -> None:
+    """Writes those sysctls of net.ipv4 that the kernel has, on all hosts. Raises RuntimeError."""
+    files = {Path("/proc/sys/net/ipv4", name): value for name, value in settings.items()}
+    writes = [f"echo {value} > {file}" for file, value in files.items() if file.exists()]
+    for process in [bed.start(host, ["sh", "-ec", "\n".join(writes)]) for host in range(bed.shape.hosts)]:
+        if process.wait(30):
+            raise RuntimeError(f"a virtual host refuses the sysctls {', '.join(settings)}")
 
 
 class Deployment:

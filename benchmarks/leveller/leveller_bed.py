@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -11,7 +10,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from benchmarks.leveller.deployment import Deployment
+from benchmarks.leveller.deployment import Deployment, set_tcp
 from benchmarks.rigs import real_nccl
 from benchmarks.rigs.endless_job import start_logged
 from leveller.core.ideal import typical
@@ -24,9 +23,10 @@ __all__ = ["ON_NCCL", "BedJob", "Cluster", "Shape"]
 ON_NCCL = ("nccl", "nccl-plugin")
 _RANK = Path(__file__).with_name("leveller_rank.py")
 _EAGER = "eager"
+# What the guide advises where connections have to wait.
 _ADVISED = {
-    "/proc/sys/net/ipv4/tcp_rto_min_us": "2000000",  # from Linux 6.11 on
-    "/proc/sys/net/ipv4/tcp_wmem": "4096 16384 500000",  # half of a queue of the testbed's switches
+    "tcp_rto_min_us": "2000000",  # from Linux 6.11 on
+    "tcp_wmem": "4096 16384 500000",  # half of a queue of the testbed's switches
 }
 # Up to eight ranks (two per job) share few cores, so a waiting rank yields.
 _SETTINGS = {"THESEUS_SPIN": "0", "THESEUS_ADAPT": "off", "THESEUS_AGENT": "off"}
@@ -132,7 +132,7 @@ class Cluster:
     def __init__(self, folder: Path, shapes: Sequence[Shape], backend: str, trunk: str) -> None:
         self.folder = folder
         self.bed = Testbed(2 * len(shapes), 1, "1gbit", priorities=True, leaves=2, spines=1, trunk=trunk)
-        self._be_patient()
+        set_tcp(self.bed, _ADVISED)
         self.jobs = [BedJob(self.bed, folder, number, shape, backend) for number, shape in enumerate(shapes)]
 
     def __enter__(self) -> Cluster:
@@ -140,13 +140,6 @@ class Cluster:
 
     def __exit__(self, *_: object) -> None:
         self.bed.close()
-
-    def _be_patient(self) -> None:
-        """Sets on all hosts what the guide advises where connections have to wait, before there are any."""
-        writes = [f"open({file!r}, 'w').write({value!r})" for file, value in _ADVISED.items() if os.path.exists(file)]
-        command = [sys.executable, "-c", "\n".join(writes)]
-        for process in [self.bed.start(host, command) for host in range(self.bed.shape.hosts)]:
-            process.wait(30)
 
     def measure_alone(self, iterations: int) -> None:
         """Measures every job's ideal time, one after the other."""

@@ -30,7 +30,7 @@ from statistics import fmean, median
 import numpy as np
 
 from benchmarks.harness import Result, describe, finish, in_words, parser, table
-from benchmarks.leveller.deployment import Deployment
+from benchmarks.leveller.deployment import Deployment, set_tcp
 from benchmarks.rigs.endless_job import EndlessJob, Launch, lacking
 from leveller.sim import examples
 from leveller.sim.optimum import best
@@ -40,6 +40,7 @@ TRUNKS = {"host": 50e6, "nccl": 10e6}  # bits per second; emulated GPUs are slow
 SETTLING_STEPS, ALONE_STEPS, SLOW_STEPS = 30, 6, 12
 NO_HARM, TRUE_WITHIN, NEAR = 0.97, 0.10, 0.95
 _STATUS_SECONDS = 5.0
+_LINUX_DEFAULTS = {"tcp_slow_start_after_idle": "1", "tcp_no_metrics_save": "0"}  # which the testbed changes
 
 
 @dataclass(frozen=True)
@@ -91,14 +92,25 @@ class TrainingJob(EndlessJob):
 
 @dataclass(frozen=True)
 class Outcome:
-    """By job: the true rates with and without LEVELLER, and the mean of the shown ones, where unknown counts as 0."""
+    """By job: the true rates with and without LEVELLER, and the shown ones, where unknown counts as 0."""
 
     seed: int
     levelled: list[float]
     plain: list[float]
-    shown: list[float]
+    readings: list[list[float]]
     ideals: list[float]
     optimum: float | None
+
+    @property
+    def shown(self) -> list[float]:
+        """The mean of each job's readings."""
+        return [fmean(each) for each in self.readings]
+
+    @property
+    def reading_errors(self) -> list[float]:
+        """How far each single reading is from its job's true rate over the whole window, relatively."""
+        jobs = zip(self.readings, self.levelled, strict=True)
+        return [abs(each / max(true, 1e-9) - 1) for readings, true in jobs for each in readings]
 
     @property
     def gain(self) -> float:
@@ -111,7 +123,7 @@ class Outcome:
         return max(abs(shown / max(true, 1e-9) - 1) for shown, true in zip(self.shown, self.levelled, strict=True))
 
 
-def _shown_rates(leveller: Deployment, jobs: Sequence[TrainingJob], end: float) -> list[float]:
+def _shown_rates(leveller: Deployment, jobs: Sequence[TrainingJob], end: float) -> list[list[float]]:
     samples = []
     while (left := end - time.monotonic()) > 0:
         rates = {job["job"]: job["rate"] for job in leveller.status()["jobs"]}
@@ -119,13 +131,14 @@ def _shown_rates(leveller: Deployment, jobs: Sequence[TrainingJob], end: float) 
             raise RuntimeError(f"LEVELLER shows the jobs {sorted(rates)}")
         samples.append([rates[job.name] or 0.0 for job in jobs])
         time.sleep(min(left, _STATUS_SECONDS))
-    return [fmean(each) for each in zip(*samples, strict=True)]
+    return [list(each) for each in zip(*samples, strict=True)]
 
 
 def measure(seed: int, backend: str, window: float) -> Outcome:
     """Runs one mix. Its folder stays if it fails."""
     drawn, folder, jobs = draw(seed), Path(tempfile.mkdtemp(prefix="leveller-")), []
     with Testbed(2 * len(drawn), 1, "1gbit", priorities=True, leaves=2, spines=1, trunk=TRUNKS[backend]) as bed:
+        set_tcp(bed, _LINUX_DEFAULTS)
         with Deployment(bed, folder) as leveller:
             for number, each in enumerate(drawn):
                 time.sleep(drawn[number - 1].gap if number else 0)
@@ -175,10 +188,12 @@ def main() -> int:
         print(" | ".join(_row(outcomes[-1])), flush=True)
     heads = ["mix", "R without LEVELLER", "R with it", "R shown", "worst job's gain", "over the model's optimum"]
     print(table(heads, [_row(each) for each in outcomes]) + "\n")
+    errors = [error for each in outcomes for error in each.reading_errors]
     results = [
         Result("the worst job's least gain", min(each.gain for each in outcomes), NO_HARM, "x", at_least=True),
         Result("its median gain", median(each.gain for each in outcomes), 1.0, "x", at_least=True),
         Result("the largest error of a shown rate", max(each.error for each in outcomes), TRUE_WITHIN, "x"),
+        Result("single readings within that bound", 100 * fmean(each <= TRUE_WITHIN for each in errors), None, "%"),
     ]
     if near := [min(each.levelled) / each.optimum for each in outcomes if each.optimum]:
         results.append(Result("the worst job's median rate over the optimum", median(near), NEAR, "x", at_least=True))
