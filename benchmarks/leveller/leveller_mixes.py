@@ -34,9 +34,10 @@ from benchmarks.leveller.deployment import Deployment, set_tcp
 from benchmarks.rigs.endless_job import EndlessJob, Launch, lacking
 from leveller.sim import examples
 from leveller.sim.optimum import best
-from theseus_py.testbed import Testbed
+from theseus_py.testbed import Shape, Testbed
 
 TRUNKS = {"host": 50e6, "nccl": 10e6}  # bits per second; emulated GPUs are slow
+BURST = 8 << 10  # bytes; with more, an idle trunk would be faster than its rate, which no real link is
 SETTLING_STEPS, ALONE_STEPS, SLOW_STEPS = 30, 6, 12
 NO_HARM, TRUE_WITHIN, NEAR = 0.97, 0.10, 0.95
 _STATUS_SECONDS = 5.0
@@ -137,7 +138,8 @@ def _shown_rates(leveller: Deployment, jobs: Sequence[TrainingJob], end: float) 
 def measure(seed: int, backend: str, window: float) -> Outcome:
     """Runs one mix. Its folder stays if it fails."""
     drawn, folder, jobs = draw(seed), Path(tempfile.mkdtemp(prefix="leveller-")), []
-    with Testbed(2 * len(drawn), 1, "1gbit", priorities=True, leaves=2, spines=1, trunk=TRUNKS[backend]) as bed:
+    shape = Shape(2 * len(drawn), 1, 1e9, priorities=True, leaves=2, spines=1, trunk=TRUNKS[backend], burst=BURST)
+    with Testbed.of(shape) as bed:
         set_tcp(bed, _LINUX_DEFAULTS)
         with Deployment(bed, folder) as leveller:
             for number, each in enumerate(drawn):

@@ -133,7 +133,7 @@ class Agent:
             await asyncio.sleep(self._options.scan)
 
     def look(self) -> bool:
-        """Scans once for jobs, flows and logs. Returns whether the set of flows changed."""
+        """Scans once for jobs, flows and logs. Returns whether the flows or their kinds changed."""
         found = self._find_jobs()
         self._names.keep(found.keys())
         claims = {self._names.name_of(claim): claim for claim in found}
@@ -146,19 +146,21 @@ class Agent:
         self._activity.update(time.monotonic(), known)
         flows: dict[str, dict[FiveTuple, tuple[str, ...]]] = {}
         quiet: dict[str, float] = {}
+        control: set[FiveTuple] = set()
         outputs = OutputFinder()
         for job, claim in claims.items():
             pids = found[claim]
             over_tcp = connections_of(pids, known)
             over_rdma = self._pairs.flows_of(pids) | self._said.rdma_flows_of(pids)
             quiet[job] = 0.0 if over_rdma else self._activity.quiet_seconds(over_tcp)
+            control |= self._activity.control_flows(over_tcp)
             mine = [*(each.flow for each in over_tcp), *over_rdma]
             flows[job] = {flow: self._paths.path_of(flow) if self._paths else () for flow in sorted(mine)}
             if (logs := self._logs_of(job)).named is None:
                 logs.follow({} if job in self._stepping else outputs.files_of(found[claim]))
         self._forget_all_but(claims.keys())
-        changed = self.jobs.flows(flows)
-        self.jobs.quiet = quiet
+        changed = self.jobs.flows(flows) or control != self.jobs.control
+        self.jobs.quiet, self.jobs.control = quiet, control
         early, self._early_steps = self._early_steps, {}
         for pid in early.keys() & self._job_of.keys():
             self._step(pid, *early[pid])

@@ -80,12 +80,17 @@ class AgentJobs:
         self.ranked: dict[FiveTuple, int] = {}
         self.count = 1
         self.quiet: dict[str, float] = {}  # as of JobReport
+        self.control: set[FiveTuple] = set()  # flows of short messages
         self._alone_since: float | None = None
 
     @property
     def marks(self) -> dict[FiveTuple, int]:
-        """The DSCP that each flow is to have, by its level in `ranked`, of `count`."""
-        return {flow: self._marking.dscp(level, self.count) for flow, level in self.ranked.items()}
+        """The DSCP that each flow is to have, by its level in `ranked`, of `count`.
+
+        Control flows get the highest. A job whose barrier starves has no data in the network, and would seem to pause.
+        """
+        levels = self.ranked | dict.fromkeys(self.control & self.ranked.keys(), self.count - 1)
+        return {flow: self._marking.dscp(level, self.count) for flow, level in levels.items()}
 
     @property
     def profiling(self) -> bool:

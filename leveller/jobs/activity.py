@@ -1,10 +1,14 @@
-"""For how long a job has had no data in the network, which tells a checkpoint from starvation. Does no I/O."""
+"""Which connections carry a job's data, and for how long they have been quiet. Does no I/O.
+
+That time tells a checkpoint from starvation.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection
 
+from leveller.core.model import FiveTuple
 from leveller.core.rate import LONGEST_PAUSE
 from leveller.jobs.sockets import Connection
 
@@ -31,6 +35,11 @@ class Activity:
             moved = self._bytes[each.inode] - before.get(each.inode, math.inf)
             if max(0, moved) + each.undelivered >= _DATA_BYTES:
                 self._data_at[each.inode] = now
+
+    def control_flows(self, of_job: Collection[Connection]) -> set[FiveTuple]:
+        """Returns those that carry only short messages, if others are known to carry the job's data."""
+        light = {each.flow for each in of_job if each.inode not in self._data_at}
+        return light if any(each.inode in self._data_at for each in of_job) else set()
 
     def quiet_seconds(self, of_job: Collection[Connection]) -> float:
         """Returns 0 for a job whose data takes none of these connections, since it must take some other way."""

@@ -211,3 +211,14 @@ def test_a_pause_that_is_noticed_after_its_step_has_ended_counts_once():
     progress.record(1, 8)
     progress.record(1, 9.2)
     assert not progress.ideal.is_due
+
+
+def test_a_quiet_time_that_is_noticed_after_its_step_has_ended_counts_once():
+    progress = Progress()
+    progress.set_first(0, is_first=True)
+    progress.set_first(stepped(progress, [1, 1, 1]), is_first=False)
+    progress.set_quiet(8, 4)
+    progress.set_quiet(8.04, 0)
+    progress.record(1, 8)
+    progress.record(1, 9.2)
+    assert not progress.ideal.is_due
