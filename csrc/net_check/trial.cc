@@ -91,13 +91,15 @@ Status Trial::try_all(const std::string& ids) {
   const Result<double> direct = compare_speeds(kLeastDirect);
   if (!direct.ok()) return direct.status();
   stage_ = "on detours, ";
-  THESEUS_TRY(await_detours());
+  const Result<bool> has_detours = await_detours();
+  if (!has_detours.ok()) return has_detours.status();
   for (size_t bytes = kSmallestBytes; bytes <= largest_bytes_; bytes *= kGrowth) {
     THESEUS_TRY(compare_sums(bytes).status());
   }
   const Result<double> detoured = compare_speeds(kLeastDetoured);
   if (!detoured.ok()) return detoured.status();
-  measured_ = " (at best " + percent(*direct) + " of NCCL's bandwidth, and " + percent(*detoured) + " on detours)";
+  measured_ = " (at best " + percent(*direct) + " of NCCL's bandwidth, " +
+              (*has_detours ? "and " + percent(*detoured) + " on detours)" : "but with no second path for detours)");
   return {};
 }
 
@@ -159,7 +161,7 @@ Status Trial::grow_sums() {
 }
 
 // The other paths connect in the background.
-Status Trial::await_detours() {
+Result<bool> Trial::await_detours() {
   const uint64_t before = plugin_.detoured_bytes(), began = now_ns();
   const bool can_move = plugin_.force_detours();
   while (true) {
@@ -167,9 +169,13 @@ Status Trial::await_detours() {
     const bool has_moved = !can_move || plugin_.detoured_bytes() - before >= largest_bytes_ / 4;
     const Result<double> waited =
         sums_.largest(*on_nccl_, has_moved ? 0 : 1e-9 * static_cast<double>(now_ns() - began));
-    if (!waited.ok() || *waited == 0) return waited.status();
+    if (!waited.ok()) return waited.status();
+    if (*waited == 0) break;
     if (*waited > kDetourSetUpSeconds) return Status::system("no other NIC has taken over any data");
   }
+  const Result<double> any_has_moved = sums_.largest(*on_nccl_, can_move ? 1 : 0);
+  if (!any_has_moved.ok()) return any_has_moved.status();
+  return *any_has_moved > 0;
 }
 
 Result<double> Trial::time_sum(RealComm& comm) {

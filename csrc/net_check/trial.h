@@ -35,7 +35,8 @@ class Trial {
   // Returns the seconds of the faster transport.
   Result<double> compare_sums(size_t bytes);
   Status grow_sums();
-  Status await_detours();
+  // False if no rank has a second path.
+  Result<bool> await_detours();
   Result<double> time_sum(RealComm& comm);
   Result<double> compare_speeds(double least);
   Status unfit(const std::string& why);

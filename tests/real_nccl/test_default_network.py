@@ -59,7 +59,7 @@ def hosts(newest, tmp_path):
 def test_the_plugin_is_checked_once_and_only_between_hosts(release, tmp_path):
     with Hosts(release, tmp_path) as hosts:
         assert hosts.networks([INSIDE, ACROSS, ACROSS], blocking=0) == ["Socket", "Theseus", "Theseus"]
-        assert hosts.counts(CHECKS, CARRIES, STAYS) == [1, 1, 0]
+        assert hosts.counts(CHECKS, CARRIES, STAYS, "% on detours") == [1, 1, 0, 1]
         assert hosts.networks([INSIDE, ACROSS], splits=True) == ["Socket"] * 3 + ["Theseus"] * 3
         assert hosts.counts(CHECKS, CARRIES, STAYS) == [0, 1, 0]
 
@@ -141,7 +141,16 @@ def test_a_job_without_the_plugin_is_told_why(hosts, how, reason):
 
 def test_hermod_gets_the_plugin_on_a_single_nic(hosts):
     launcher = [*THESEUS, "run", "--hermod", "--"]
-    assert hosts.networks([ACROSS], {"NCCL_SOCKET_IFNAME": "=eth0"}, launcher=launcher) == ["Theseus"]
+    for checks in (1, 0):
+        assert hosts.networks([ACROSS], {"NCCL_SOCKET_IFNAME": "=eth0"}, launcher=launcher) == ["Theseus"]
+        assert hosts.counts(CHECKS, "no second path for detours", "on detours") == [checks, 1, 0]
+
+
+@rare
+def test_hermod_leaves_a_sites_plugin_on_a_single_nic_alone(hosts, tmp_path):
+    site = {"NCCL_NET_PLUGIN": build_sockets(tmp_path / "site.so", 12), "SITE_NICS": "eth0"}
+    assert hosts.networks([ACROSS], site, [*THESEUS, "run", "--hermod", "--"]) == ["Sockets"]
+    assert re.search(f"{STAYS}.*only one NIC", hosts.said())
 
 
 @rare
