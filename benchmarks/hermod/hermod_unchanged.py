@@ -4,6 +4,8 @@ The job has pipeline, expert and data parallelism on eight hosts. It runs twice,
 two take turns on the same NICs. A sleep stands for the time that its GPUs would compute. Its sizes were chosen with the
 simulator, before any run, for a predicted gain of at least 1.15.
 
+With --one-queue, the emulated GPUs run with CUDA_DEVICE_MAX_CONNECTIONS=1, as Megatron's jobs often do.
+
 With --compare, one job instead measures the same gain by itself, under `theseus run --hermod-compare`.
 """
 
@@ -21,7 +23,7 @@ from benchmarks.harness import Result, describe, finish, in_words, parser
 from benchmarks.hermod.hermod_train import GOODPUT
 from benchmarks.hermod.moe_graph import graph
 from benchmarks.hermod.moe_plan import Plan
-from benchmarks.rigs.endless_job import BACKENDS, EndlessJob, Launch, lacking
+from benchmarks.rigs.endless_job import BACKENDS, DEFAULT_QUEUES, EndlessJob, Launch, lacking
 from hermod.sim import BY_TYPE, FAIR, Fabric, simulate
 from hermod.trial import Trial
 from theseus_py.testbed import Testbed
@@ -57,22 +59,22 @@ def predicted(plan: Plan, rate: float) -> tuple[float, float]:
     return fair, ordered
 
 
-def _started(bed: Testbed, folder: Path, backend: str, number: int, options: list[str]) -> EndlessJob:
-    launch = Launch(range(PLAN.ranks), backend, options, 29500 + number)
-    plan = replace(PLAN, seconds=PLAN.seconds * SLOWER[backend])
+def _started(bed: Testbed, folder: Path, common: Launch, number: int, options: list[str]) -> EndlessJob:
+    launch = common._replace(options=options, port=common.port + number)
+    plan = replace(PLAN, seconds=PLAN.seconds * SLOWER[launch.backend])
     return EndlessJob(bed, folder / f"job{number}", launch, program_of(plan))
 
 
-def measure(bed: Testbed, folder: Path, backend: str, rounds: int) -> list[Result]:
+def measure(bed: Testbed, folder: Path, launch: Launch, rounds: int) -> list[Result]:
     """Runs the job with and without the option. Raises RuntimeError."""
-    plain, tagged = jobs = [_started(bed, folder, backend, n, each) for n, each in enumerate(([], ["--hermod"]))]
+    plain, tagged = jobs = [_started(bed, folder, launch, n, each) for n, each in enumerate(([], ["--hermod"]))]
     for job, last in [(job, job.hold(after=WARM_UP)) for job in jobs]:
         job.await_step(last)
     turns = [{job: job.timed(TURN_STEPS) for job in (jobs if each % 2 else jobs[::-1])} for each in range(rounds)]
     differing = sum(one.loss != other.loss for one, other in zip(plain.ends(), tagged.ends(), strict=True))
     for job in jobs:
         job.stop()
-    fair, ordered = (SLOWER[backend] * each for each in predicted(PLAN, RATE))
+    fair, ordered = (SLOWER[launch.backend] * each for each in predicted(PLAN, RATE))
     gains = [100 * (each[plain] / each[tagged] - 1) for each in turns]
     modelled = 100 * (fair / ordered - 1)
     return [
@@ -85,9 +87,9 @@ def measure(bed: Testbed, folder: Path, backend: str, rounds: int) -> list[Resul
     ]
 
 
-def compared(bed: Testbed, folder: Path, backend: str, rounds: int) -> list[Result]:
+def compared(bed: Testbed, folder: Path, launch: Launch, rounds: int) -> list[Result]:
     """Returns what the job itself reports. Raises RuntimeError."""
-    job = _started(bed, folder, backend, 2, [f"--hermod-compare={rounds}"])
+    job = _started(bed, folder, launch, 2, [f"--hermod-compare={rounds}"])
     job.await_step(Trial(rounds).last_step + 2)
     if not (said := re.search(r"hermod: .* was measured .* is (\S+) times .*", job.output())):
         raise RuntimeError(f"the job reports no gain: see {job.folder}")
@@ -100,15 +102,19 @@ def main() -> int:
     made = parser(__doc__)
     made.add_argument("--backend", choices=BACKENDS, default="host", help="host memory, or NVIDIA's NCCL")
     made.add_argument("--compare", action="store_true", help="let one job measure its gain by itself")
+    made.add_argument("--one-queue", action="store_true", help="give each GPU one hardware queue")
     given = made.parse_args()
+    if given.one_queue and given.backend != "nccl":
+        made.error("--one-queue needs --backend nccl")
     if reason := lacking(given.backend):
         print(reason, file=sys.stderr)
         return 2
     machine, folder, rounds = describe(), Path(tempfile.mkdtemp(prefix="hermod-")), 2 if given.quick else 5
     print(in_words(machine), flush=True)
+    launch = Launch(range(PLAN.ranks), given.backend, queues=1 if given.one_queue else DEFAULT_QUEUES)
     try:
         with Testbed(PLAN.ranks, 1, RATE / SLOWER[given.backend], priorities=True, burst=BURST) as bed:
-            results = (compared if given.compare else measure)(bed, folder, given.backend, rounds)
+            results = (compared if given.compare else measure)(bed, folder, launch, rounds)
     except RuntimeError as error:
         print(error, file=sys.stderr)
         return 2

@@ -16,6 +16,7 @@ from theseus_py.testbed import Testbed, missing
 from theseus_py.testbed.bed import HostProcess
 
 BACKENDS = ("host", "nccl")  # host memory, or NVIDIA's NCCL on emulated GPUs
+DEFAULT_QUEUES = 8  # CUDA's hardware queues for the streams of a GPU
 _PATIENCE = 600.0
 
 
@@ -34,6 +35,7 @@ class Launch(NamedTuple):
     backend: str = "host"
     options: Sequence[str] | None = ()
     port: int = 29500
+    queues: int = DEFAULT_QUEUES
 
 
 def lacking(backend: str) -> str | None:
@@ -69,7 +71,7 @@ class EndlessJob:
         self._launchers, self._environments = [], []
         for node, host in enumerate(launch.hosts):
             state, words = folder / f"host{host}", [*command, f"--node-rank={node}", *script]
-            environment = _environment(bed, host, state, on_gpus=on_gpus)
+            environment = _environment(bed, host, state, launch)
             self._environments.append(environment)
             self._launchers.append(start_logged(bed, host, list(map(str, words)), environment, state / "log"))
 
@@ -130,11 +132,12 @@ class EndlessJob:
             each.wait(_PATIENCE)
 
 
-def _environment(bed: Testbed, host: int, state: Path, *, on_gpus: bool) -> dict[str, str]:
+def _environment(bed: Testbed, host: int, state: Path, launch: Launch) -> dict[str, str]:
     """Only what tells the virtual hosts apart, and keeps data off their management network."""
     state.mkdir(0o700)
     nics = bed.shape.interfaces()
-    if on_gpus:
-        return training.environment_of(real_nccl.release(), state, host, nics)
+    if launch.backend == "nccl":
+        queues = {"CUDA_DEVICE_MAX_CONNECTIONS": str(launch.queues)}
+        return training.environment_of(real_nccl.release(), state, host, nics) | queues
     own = {"THESEUS_RECORD_DIR": str(state / "records"), "THESEUS_STATE_DIR": str(state)}
     return training.inherited() | own | {"GLOO_SOCKET_IFNAME": ",".join(nics)}

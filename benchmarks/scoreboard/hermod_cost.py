@@ -1,6 +1,7 @@
 """What `theseus run --hermod` does to the scoreboard's programs: their roles, values and steps (emulated).
 
 Each program runs on NVIDIA's NCCL under `theseus run`, with the option and without. The two jobs take turns.
+As on the scoreboard, each GPU has one hardware queue, on which a tag's write can delay the most.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from theseus_py.testbed import TestbedError
 
 LAUNCHERS = {"plain": THESEUS_RUN, "hermod": [*THESEUS, "run", "--hermod", "--"]}
 MOST_COST = 1  # percent
+_CARRIES = "the net plugin carries"
 _ALL, _NONE = "[0, 1, 2, 3]", "no group of several ranks has a known role; name them with hermod.bind"
 #: How rank 0's report must end, by the programs' configurations. Two only call collectives by hand.
 ROLES = {
@@ -40,6 +42,8 @@ def measure(row: str, rounds: int) -> list[Result]:
         costs = [100 * (each["hermod"].step / each["plain"].step - 1) for each in in_turns(jobs, rounds)]
         plain, tagged = (jobs[name].steps() for name in LAUNCHERS)
         said = [line for line in jobs["hermod"].output() if line.startswith("hermod: ")]
+        if not all(any(_CARRIES in line for line in job.output()) for job in jobs.values()):
+            raise AssertionError("a job has not got the net plugin, which applies the tags")
     print(row, *said, flush=True)
     return [
         Result.of_rounds(f"{row}: added to a step", costs, MOST_COST, "%"),
