@@ -152,7 +152,7 @@ class Agent:
             pids = found[claim]
             over_tcp = connections_of(pids, known)
             over_rdma = self._pairs.flows_of(pids) | self._said.rdma_flows_of(pids)
-            quiet[job] = 0.0 if over_rdma else self._activity.quiet_seconds(over_tcp)
+            quiet[job] = 0.0 if over_rdma else self._activity.quiet_seconds(over_tcp, self._said.marked_flows_of(pids))
             control |= self._activity.control_flows(over_tcp)
             mine = [*(each.flow for each in over_tcp), *over_rdma]
             flows[job] = {flow: self._paths.path_of(flow) if self._paths else () for flow in sorted(mine)}

@@ -41,7 +41,12 @@ class Activity:
         light = {each.flow for each in of_job if each.inode not in self._data_at}
         return light if any(each.inode in self._data_at for each in of_job) else set()
 
-    def quiet_seconds(self, of_job: Collection[Connection]) -> float:
-        """Returns 0 for a job whose data takes none of these connections, since it must take some other way."""
+    def quiet_seconds(self, of_job: Collection[Connection], of_calls: Collection[FiveTuple] = ()) -> float:
+        """Returns 0 for a job whose data takes none of these connections, since it must take some other way.
+
+        of_calls: flows that carry no heartbeats, so that the job waits for even a short message on them
+        """
+        if any(each.undelivered for each in of_job if each.flow in of_calls):
+            return 0.0
         data = (each for each in of_job if each.inode in self._data_at)
         return min((0.0 if each.undelivered else each.silent for each in data), default=0.0)

@@ -132,6 +132,10 @@ class TheseusJobs:
         """The job that each connected process names, with the process's user, by its pid."""
         return {each.pid: each.claim for each in self._processes}
 
+    def marked_flows_of(self, pids: Collection[int]) -> set[FiveTuple]:
+        """Returns the TCP connections that some processes mark themselves, which are those of their calls."""
+        return {flow for each in self._processes if each.pid in pids for flow in each.marks}
+
     def rdma_flows_of(self, pids: Collection[int]) -> set[FiveTuple]:
         """Returns the flows that some processes have over RDMA."""
         return {flow for each in self._processes if each.pid in pids for flow in each.rdma}
