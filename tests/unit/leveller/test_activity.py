@@ -35,23 +35,6 @@ def test_heartbeats_do_not_end_a_quiet_time() -> None:
     assert quiet_after([DATA, CONTROL], [replace(DATA, sent=10**6), beating]) == 5.0
 
 
-def test_short_messages_beside_a_jobs_data_go_first_at_any_level() -> None:
-    barrier, activity = Connection(FLOW.reverse, 2, 0), Activity()
-    agent = AgentJobs({}, Marking(), 300.0)
-    agent.flows({"a": {FLOW: (), barrier.flow: ()}})
-    assert agent.levels(Levels(agent.report(0, 0).number, 6, [1, 1]), 0)
-
-    def marks_after(now, *scan):
-        activity.update(now, scan)
-        agent.control = activity.control_flows(scan)
-        return [agent.marks[each.flow] for each in scan]
-
-    used = replace(DATA, sent=10**6)
-    assert marks_after(0, DATA, barrier) == [8, 8]
-    assert marks_after(1, used, replace(barrier, sent=85)) == [8, 40]
-    assert marks_after(2, used, replace(barrier, sent=10**6)) == [8, 8]
-
-
 def test_undelivered_data_ends_it_on_an_old_connection_or_a_new_one() -> None:
     used = replace(DATA, received=10**6)
     assert quiet_after([DATA], [used], [replace(used, undelivered=1)]) == 0

@@ -5,13 +5,17 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from leveller.agent.agent import Agent, AgentOptions
 from leveller.agent.config import Config
+from leveller.core.model import FiveTuple
 from leveller.enforce import Refusing
+from leveller.jobs.sockets import Connection
+from leveller.wire import Levels
 
 JOB = f"test-agent-{os.getpid()}"
 
@@ -84,3 +88,47 @@ def test_a_job_that_starts_anew_says_its_steps_from_the_first_on(agent: Agent, t
             agent._step(process.pid, step, 500.0 + step)
         assert completed(agent) == 501
         process.kill()
+
+
+DATA, BARRIER = (Connection(FiveTuple("tcp", "10.0.0.1", n, "10.0.0.2", 9), n, 0, silent=5.0) for n in (1, 2))
+USED = replace(DATA, sent=10**6)
+
+
+@pytest.fixture
+def scan(agent, tmp_path, monkeypatch):
+    """Lets the agent find the given connections in a job, and returns whether it would mark them anew."""
+
+    def look(*found):
+        monkeypatch.setattr("leveller.agent.agent.connections", lambda: found)
+        monkeypatch.setattr("leveller.agent.agent.connections_of", lambda *_: found)
+        return agent.look()
+
+    with started(tmp_path / "log") as process:
+        yield look
+        process.kill()
+
+
+@pytest.mark.parametrize(("level", "count", "own", "highest"), [(1, 6, 8, 40), (0, 1, 0, 0)])
+def test_short_messages_beside_a_jobs_data_get_the_highest_mark(agent, scan, level, count, own, highest):
+    def marks():
+        effective = agent._enforce()
+        return [effective[each.flow].requested for each in (DATA, BARRIER)]
+
+    scan(DATA, BARRIER)
+    report = agent.jobs.report(0, 0)
+    assert agent.jobs.levels(Levels(report.number, count, [level for job in report.jobs for _ in job.flows]), 0)
+    assert marks() == [own, own]
+    assert scan(USED, replace(BARRIER, sent=85))
+    assert marks() == [own, highest]
+    assert not scan(USED, replace(BARRIER, sent=170))
+    assert scan(USED, replace(BARRIER, sent=10**6))
+    assert marks() == [own, own]
+
+
+def test_a_job_is_not_quiet_while_a_short_message_of_its_calls_waits(agent, scan, monkeypatch):
+    scan(DATA, BARRIER)
+    scan(USED, replace(BARRIER, undelivered=85))
+    assert agent.jobs.quiet[JOB] == 5.0
+    monkeypatch.setattr(agent._said, "marked_flows_of", lambda _: {BARRIER.flow})
+    scan(USED, replace(BARRIER, undelivered=85))
+    assert agent.jobs.quiet[JOB] == 0
