@@ -143,7 +143,7 @@ def test_hermod_gets_the_plugin_on_a_single_nic(hosts):
     launcher = [*THESEUS, "run", "--hermod", "--"]
     for checks in (1, 0):
         assert hosts.networks([ACROSS], {"NCCL_SOCKET_IFNAME": "=eth0"}, launcher=launcher) == ["Theseus"]
-        assert hosts.counts(CHECKS, "no second path for detours", "on detours") == [checks, 1, 0]
+        assert hosts.counts(CHECKS, "no second path for detours", "on detours") == [checks, checks, 0]
 
 
 @rare

@@ -67,7 +67,7 @@ class NetVerdict {
     const std::optional<CheckVerdict> found =
         unless_disk_hangs([*this] { return read_verdict(gpu_, path_); }, kDiskPatience).value_or(std::nullopt);
     if (!found.has_value()) return {};
-    if (remember_pass(found->passed)) return {CheckKind::Passed, found->reason};
+    if (remember_pass(found->passed)) return {CheckKind::Passed};
     return {CheckKind::Unfit, found->reason + " (in an earlier job; delete " + path_ + " to check again)"};
   }
 

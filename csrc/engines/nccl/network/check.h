@@ -17,7 +17,7 @@ namespace theseus {
 std::vector<int> check_group(std::span<const int> hosts, int rank);
 
 // Collective. Only groups in which a GPU has no verdict run the check. The result is the same on all ranks: Passed,
-// with the bandwidths of this or an earlier job, or a failure as a clause. It is an error only if an exchange fails.
+// with the bandwidths if they were measured, or a failure as a clause. It is an error only if an exchange fails.
 Result<CheckMessage> check_net_plugin(RankControl& control, const Team& team, const cuda::DeviceInfo& gpu,
                                       const nccl::NetSurvey& survey, const Deadline& deadline);
 
