@@ -221,6 +221,7 @@ class AgentJobs:
             due=job.progress.ideal.is_due,
             overdue=job.progress.is_overdue(now),
             quiet=self.quiet.get(name, 0.0),
+            default_window=self._window is None,
         )
 
 

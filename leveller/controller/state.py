@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from leveller.core.hysteresis import MARGIN, discounted, leaders_of
 from leveller.core.lazy import period_for
 from leveller.core.levels import order_of
 from leveller.core.model import ClusterView, FiveTuple, Flow, JobView, LevelPolicy, Levels
@@ -67,6 +68,7 @@ class ControllerState:
         self._completed: dict[str, int] = {}
         self._suspended_until, self._is_suspended = -math.inf, False
         self._urgent: dict[str, str] = {}
+        self._leaders: set[str] = set()
         self._view = ClusterView(0.0, {}, [])
         self._levels = Levels(1, {})
 
@@ -137,9 +139,10 @@ class ControllerState:
         self._view = ClusterView(now, jobs, flows)
         self._urgent = self._urgent_jobs(merged, rivals, now)
         urgent = {name: dataclasses.replace(jobs[name], rate=0.0) for name in self._urgent}
-        self._levels = (
-            Levels(1, {}) if self._is_suspended else self._policy.levels(ClusterView(now, jobs | urgent, flows))
-        )
+        # In a longer window, the margin would be worth many steps, during which the leader's rivals could starve.
+        self._leaders = {name for name in leaders_of(jobs, rivals, self._leaders) if merged[name].default_window}
+        ranked = ClusterView(now, discounted(jobs, self._leaders) | urgent, flows)
+        self._levels = Levels(1, {}) if self._is_suspended else self._policy.levels(ranked)
         return self._news(profiling, self._first(rivals), rivals, _quiet_jobs(reports, merged))
 
     def _urgent_jobs(self, jobs: Mapping[str, JobReport], rivals: Mapping[str, set[str]], now: float) -> dict[str, str]:
@@ -299,11 +302,16 @@ class ControllerState:
         if job.id in self._urgent and self.policy == "lowest-rate-first":
             return self._urgent[job.id]
         order = order_of(self._view)
-        ahead = len(met.intersection(order[: order.index(job.id)]))
+        behind = met.intersection(order[: order.index(job.id)])
         own = _UNKNOWN_RATE if job.rate is None else f"its rate is {job.rate:.3f}"
         if self.policy != "lowest-rate-first":
             return f"{own}; the policy is {self.policy}"
-        return f"{own}; of the {len(met)} jobs that it meets {ahead} are further behind and go before it"
+        if job.id in self._leaders and behind:
+            return f"{own}; it stays first until a job that it meets is {100 * MARGIN:g} % behind it"
+        why = f"{own}; of the {len(met)} jobs that it meets {len(behind)} are further behind and go before it"
+        if job.rate is not None and (kept := sorted(met & self._leaders - behind)):
+            why += f"; first place stays with {', '.join(kept)}, whose lead is under {100 * MARGIN:g} %"
+        return why
 
 
 def _claim_of(job: JobReport) -> Claim:

@@ -47,6 +47,13 @@ def test_the_worst_job_gains_within_30_steps_of_an_arrival() -> None:
     assert min(job.rate(begin, 260) for job in levelled) > 1.05 * min(job.rate(begin, 260) for job in plain)
 
 
+@pytest.mark.parametrize("start", [5.0, 5.4, 5.8, 6.2])
+def test_jobs_that_can_take_turns_on_the_link_keep_doing_so(start) -> None:
+    """At best the faster job waits a little in each step, for a rate of 1.50 / 1.54."""
+    jobs = run([Job(steady(0.64, 0.86, noise=0.01)), Job(steady(1.04, 0.5, seed=1, noise=0.01), start=start)], 400)
+    assert min(job.rate(60, 400) for job in jobs) > 0.97 * 1.50 / 1.54
+
+
 def test_a_job_without_a_rate_is_shown_so_and_does_not_starve() -> None:
     """The others would fill the link."""
     jobs = run([*(Job(steady(0.01, 1.0)) for _ in range(3)), Job(steady(0.01, 1.0), reports=False)], 200)
