@@ -139,10 +139,13 @@ class ControllerState:
         self._view = ClusterView(now, jobs, flows)
         self._urgent = self._urgent_jobs(merged, rivals, now)
         urgent = {name: dataclasses.replace(jobs[name], rate=0.0) for name in self._urgent}
-        # In a longer window, the margin would be worth many steps, during which the leader's rivals could starve.
-        self._leaders = {name for name in leaders_of(jobs, rivals, self._leaders) if merged[name].default_window}
-        ranked = ClusterView(now, discounted(jobs, self._leaders) | urgent, flows)
-        self._levels = Levels(1, {}) if self._is_suspended else self._policy.levels(ranked)
+        # A fixed window may be long, and a rival could then starve for long before its rate has fallen by the margin.
+        recent = {name: job for name, job in jobs.items() if merged[name].default_window}
+        leaders = leaders_of(recent, rivals, self._leaders)
+        ranked = ClusterView(now, discounted(jobs, leaders) | urgent, flows)
+        levels = Levels(1, {}) if self._is_suspended else self._policy.levels(ranked)
+        if levels is not self._levels:  # between its rankings, a lazy policy has not looked at the rates
+            self._levels, self._leaders = levels, leaders
         return self._news(profiling, self._first(rivals), rivals, _quiet_jobs(reports, merged))
 
     def _urgent_jobs(self, jobs: Mapping[str, JobReport], rivals: Mapping[str, set[str]], now: float) -> dict[str, str]:
@@ -306,11 +309,12 @@ class ControllerState:
         own = _UNKNOWN_RATE if job.rate is None else f"its rate is {job.rate:.3f}"
         if self.policy != "lowest-rate-first":
             return f"{own}; the policy is {self.policy}"
-        if job.id in self._leaders and behind:
-            return f"{own}; it stays first until a job that it meets is {100 * MARGIN:g} % behind it"
+        kept = self._leaders & first_jobs(self._view.flows, self._levels)
+        if job.id in kept and behind:
+            return f"{own}; it stays first until the rate of a job that it meets is {100 * MARGIN:g} % lower"
         why = f"{own}; of the {len(met)} jobs that it meets {len(behind)} are further behind and go before it"
-        if job.rate is not None and (kept := sorted(met & self._leaders - behind)):
-            why += f"; first place stays with {', '.join(kept)}, whose lead is under {100 * MARGIN:g} %"
+        if faster := ", ".join(sorted(met & kept - behind)):
+            why += f"; so does {faster}, until this job's rate is {100 * MARGIN:g} % lower than that job's"
         return why
 
 

@@ -13,7 +13,7 @@ from leveller.core.model import JobView
 
 __all__ = ["MARGIN", "discounted", "leaders_of"]
 
-#: A job stays first until a rival's rate is lower by this share. Of the default window of R, that is under one step.
+#: A job stays first until a rival's rate is lower by this share.
 MARGIN = 0.05
 #: A job below this rate is often delayed. There is no pattern to keep then, and the margin would only cost fairness.
 _LEAST_RATE = 0.9
@@ -28,11 +28,18 @@ def discounted(jobs: Mapping[str, JobView], leaders: Collection[str]) -> dict[st
 
 
 def leaders_of(jobs: Mapping[str, JobView], rivals: Mapping[str, set[str]], before: Collection[str]) -> set[str]:
-    """Returns the jobs that are hardly delayed and go before all their rivals by rate, given the last such jobs.
+    """Returns the jobs that go before all their rivals by rate, given the last such jobs.
 
-    Profiles and other turns at the top do not count, so the order returns after them.
+    A job leads only if it and all its rivals are in `jobs` and hardly delayed. Profiles and other turns at the top do
+    not count, so the order returns after them.
     """
-    ranked = discounted(jobs, before)
-    places = {name: (job.rate / job.weight, name) for name, job in ranked.items() if job.rate is not None}
-    fast = (name for name, job in jobs.items() if rivals.get(name) and (job.rate or 0.0) >= _LEAST_RATE)
-    return {name for name in fast if all(places[name] < places[other] for other in rivals[name] if other in places)}
+    places = {
+        name: ((job.rate or 0.0) / job.weight, name)
+        for name, job in discounted(jobs, before).items()
+        if (jobs[name].rate or 0.0) >= _LEAST_RATE
+    }
+    return {
+        name
+        for name, place in places.items()
+        if rivals.get(name) and all(other in places and place < places[other] for other in rivals[name])
+    }

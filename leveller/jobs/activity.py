@@ -46,7 +46,7 @@ class Activity:
 
         of_calls: flows that carry no heartbeats, so that the job waits for even a short message on them
         """
-        if any(each.undelivered for each in of_job if each.flow in of_calls):
+        if not any(each.inode in self._data_at for each in of_job):
             return 0.0
-        data = (each for each in of_job if each.inode in self._data_at)
-        return min((0.0 if each.undelivered else each.silent for each in data), default=0.0)
+        awaited = (each for each in of_job if each.inode in self._data_at or each.flow in of_calls)
+        return min(0.0 if each.undelivered else each.silent for each in awaited)

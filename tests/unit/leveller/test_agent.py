@@ -132,3 +132,5 @@ def test_a_job_is_not_quiet_while_a_short_message_of_its_calls_waits(agent, scan
     monkeypatch.setattr(agent._said, "marked_flows_of", lambda _: {BARRIER.flow})
     scan(USED, replace(BARRIER, undelivered=85))
     assert agent.jobs.quiet[JOB] == 0
+    scan(USED, replace(BARRIER, sent=85, silent=0.2))
+    assert agent.jobs.quiet[JOB] == 0.2

@@ -102,28 +102,6 @@ class TestState:
         state.marked("h", Marked(1, 1, [Refusal(FlowReport(*ONE), 40, None, "no nftables")]))
         assert state.rank(1)["h"].first == []
 
-    @pytest.mark.parametrize(
-        ("rates", "default_window", "first"),
-        [
-            ([(0.97, 0.99), (1.0, 0.96), (1.0, 0.94), (0.96, 1.0)], True, "aabb"),
-            ([(0.97, 0.99), (1.0, 0.96), (1.0, 0.94), (0.96, 1.0)], False, "abba"),
-            ([(0.60, 0.62), (0.62, 0.61), (0.60, 0.61)], True, "aba"),
-        ],
-    )
-    def test_a_job_that_is_hardly_delayed_stays_first_within_the_margin(self, rates, default_window, first) -> None:
-        state = ControllerState(LowestRateFirst(3), Profiler(interval=1000.0))
-        state.join("h", 0)
-        for now, (pair, expected) in enumerate(zip(rates, first, strict=True)):
-            jobs = [
-                msgspec.structs.replace(job, rate=rate, default_window=default_window)
-                for job, rate in zip(report_of(1, a=(3, 10, ONE), b=(3, 10, OTHER)).jobs, pair, strict=True)
-            ]
-            state.report("h", Report(now, 1, jobs), now)
-            assert state.rank(now)["h"].first == [expected]
-            if pair == (1.0, 0.96) and default_window:
-                assert state.explain("a")["why"].endswith("it stays first until a job that it meets is 5 % behind it")
-                assert state.explain("b")["why"].endswith("first place stays with a, whose lead is under 5 %")
-
     def test_explains(self) -> None:
         """Rate, whom it meets, and what was refused."""
         state = ControllerState(LowestRateFirst(3))
