@@ -4,6 +4,9 @@ The job has pipeline, expert and data parallelism on eight hosts. It runs twice,
 two take turns on the same NICs. A sleep stands for the time that its GPUs would compute. Its sizes were chosen with the
 simulator, before any run, for a predicted gain of at least 1.15.
 
+NCCL sends gradient buckets of this size with its LL protocol, which doubles their bytes. The simulator does not know
+that, so its gain for doubled gradients is shown too. With --simple, the job runs with NCCL_PROTO=Simple instead.
+
 With --one-queue, the emulated GPUs run with CUDA_DEVICE_MAX_CONNECTIONS=1, as Megatron's jobs often do.
 
 With --compare, one job instead measures the same gain by itself, under `theseus run --hermod-compare`.
@@ -77,7 +80,7 @@ def measure(bed: Testbed, folder: Path, launch: Launch, rounds: int) -> list[Res
     fair, ordered = (SLOWER[launch.backend] * each for each in predicted(PLAN, RATE))
     gains = [100 * (each[plain] / each[tagged] - 1) for each in turns]
     modelled = 100 * (fair / ordered - 1)
-    return [
+    results = [
         Result.of_rounds("a step without Hermod, over the modelled one", [e[plain] / fair for e in turns], None, "x"),
         Result.of_rounds("a step with it, over the modelled one", [e[tagged] / ordered for e in turns], None, "x"),
         Result("modelled gain", modelled, LEAST_PREDICTED, "%", at_least=True),
@@ -85,6 +88,11 @@ def measure(bed: Testbed, folder: Path, launch: Launch, rounds: int) -> list[Res
         Result("steps with another loss", differing, 0, "steps"),
         Result("roles other than the mesh's", float(ROLES not in tagged.output()), 0, "jobs"),
     ]
+    if launch.backend == "nccl" and launch.protocol is None:
+        doubled = replace(PLAN, dense_gradients=2 * PLAN.dense_gradients, expert_gradients=2 * PLAN.expert_gradients)
+        fair, ordered = predicted(doubled, RATE)
+        results.append(Result("modelled gain with LL's doubled gradients", 100 * (fair / ordered - 1), None, "%"))
+    return results
 
 
 def compared(bed: Testbed, folder: Path, launch: Launch, rounds: int) -> list[Result]:
@@ -103,15 +111,17 @@ def main() -> int:
     made.add_argument("--backend", choices=BACKENDS, default="host", help="host memory, or NVIDIA's NCCL")
     made.add_argument("--compare", action="store_true", help="let one job measure its gain by itself")
     made.add_argument("--one-queue", action="store_true", help="give each GPU one hardware queue")
+    made.add_argument("--simple", action="store_true", help="let NCCL use only its Simple protocol")
     given = made.parse_args()
-    if given.one_queue and given.backend != "nccl":
-        made.error("--one-queue needs --backend nccl")
+    if (given.one_queue or given.simple) and given.backend != "nccl":
+        made.error("--one-queue and --simple need --backend nccl")
     if reason := lacking(given.backend):
         print(reason, file=sys.stderr)
         return 2
     machine, folder, rounds = describe(), Path(tempfile.mkdtemp(prefix="hermod-")), 2 if given.quick else 5
     print(in_words(machine), flush=True)
-    launch = Launch(range(PLAN.ranks), given.backend, queues=1 if given.one_queue else DEFAULT_QUEUES)
+    queues, protocol = 1 if given.one_queue else DEFAULT_QUEUES, "Simple" if given.simple else None
+    launch = Launch(range(PLAN.ranks), given.backend, queues=queues, protocol=protocol)
     try:
         with Testbed(PLAN.ranks, 1, RATE / SLOWER[given.backend], priorities=True, burst=BURST) as bed:
             results = (compared if given.compare else measure)(bed, folder, launch, rounds)

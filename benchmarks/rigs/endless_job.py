@@ -29,13 +29,14 @@ class End(NamedTuple):
 
 
 class Launch(NamedTuple):
-    """`options` are those of `theseus run`; with None, the job runs without Theseus."""
+    """`options` are those of `theseus run`; with None, the job runs without Theseus. `protocol`: NCCL_PROTO."""
 
     hosts: Sequence[int]
     backend: str = "host"
     options: Sequence[str] | None = ()
     port: int = 29500
     queues: int = DEFAULT_QUEUES
+    protocol: str | None = None
 
 
 def lacking(backend: str) -> str | None:
@@ -137,7 +138,9 @@ def _environment(bed: Testbed, host: int, state: Path, launch: Launch) -> dict[s
     state.mkdir(0o700)
     nics = bed.shape.interfaces()
     if launch.backend == "nccl":
-        queues = {"CUDA_DEVICE_MAX_CONNECTIONS": str(launch.queues)}
-        return training.environment_of(real_nccl.release(), state, host, nics) | queues
+        chosen = {"CUDA_DEVICE_MAX_CONNECTIONS": str(launch.queues)}
+        if launch.protocol:
+            chosen["NCCL_PROTO"] = launch.protocol
+        return training.environment_of(real_nccl.release(), state, host, nics) | chosen
     own = {"THESEUS_RECORD_DIR": str(state / "records"), "THESEUS_STATE_DIR": str(state)}
     return training.inherited() | own | {"GLOO_SOCKET_IFNAME": ",".join(nics)}
