@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import struct
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
@@ -14,8 +16,10 @@ from leveller.agent.agent import Agent, AgentOptions
 from leveller.agent.config import Config
 from leveller.core.model import FiveTuple
 from leveller.enforce import Refusing
+from leveller.jobs import theseus
 from leveller.jobs.sockets import Connection
 from leveller.wire import Levels
+from theseus_common.frames import frame
 
 JOB = f"test-agent-{os.getpid()}"
 
@@ -134,3 +138,24 @@ def test_a_job_is_not_quiet_while_a_short_message_of_its_calls_waits(agent, scan
     assert agent.jobs.quiet[JOB] == 0
     scan(USED, replace(BARRIER, sent=85, silent=0.2))
     assert agent.jobs.quiet[JOB] == 0.2
+
+
+def test_the_connections_of_a_processs_calls_are_those_that_it_lists(monkeypatch):
+    monkeypatch.setattr(theseus, "NAME", f"\0leveller-{JOB}")
+    one, other = (bytes(10) + b"\xff\xff" + bytes([10, 0, 0, host]) for host in (1, 2))
+
+    async def listed():
+        stepped = asyncio.Event()
+        jobs = theseus.TheseusJobs(lambda *_: stepped.set())
+        await jobs.listen()
+        _, writer = await asyncio.open_unix_connection(theseus.NAME)
+        writer.write(frame(theseus.HELLO, struct.pack("<III", theseus.VERSION, 0, 1) + b"a"))
+        writer.write(frame(theseus.CONNECTIONS, struct.pack("<I16s16sHH", 1, one, other, 1000, 2000)))
+        writer.write(frame(theseus.STEP, bytes(16)))
+        await asyncio.wait_for(stepped.wait(), 60)
+        found = [jobs.marked_flows_of({pid}) for pid in (os.getpid(), os.getppid())]
+        writer.close()
+        await jobs.close()
+        return found
+
+    assert asyncio.run(listed()) == [{FiveTuple("tcp", "10.0.0.1", 1000, "10.0.0.2", 2000)}, set()]
