@@ -155,7 +155,7 @@ def test_the_connections_of_a_processs_calls_are_those_that_it_lists(monkeypatch
         await asyncio.wait_for(stepped.wait(), 60)
         found = [jobs.marked_flows_of({pid}) for pid in (os.getpid(), os.getppid())]
         writer.close()
-        await jobs.close()
+        jobs.close()
         return found
 
     assert asyncio.run(listed()) == [{FiveTuple("tcp", "10.0.0.1", 1000, "10.0.0.2", 2000)}, set()]
