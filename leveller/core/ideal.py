@@ -25,9 +25,9 @@ def typical(durations: Collection[float]) -> float:
     """Returns the usual length of consecutive steps, without those that include other work."""
     limit = _UNUSUAL * median_low(durations)
     kept = [each for each in durations if each <= limit]
-    # Average neighbouring steps, whose lengths may alternate when one's last packets overlap the next one's
-    # computation.
-    return median((one + other) / 2 for one, other in pairwise(kept)) if len(kept) > 1 else kept[0]
+    # The means of neighbours suit lengths that alternate, as when one step's last packets overlap the next one's
+    # computation. The steps themselves count too, since a single outlier would spoil half of those means.
+    return median([*kept, *((one + other) / 2 for one, other in pairwise(kept))])
 
 
 class IdealTime:

@@ -222,3 +222,14 @@ def test_a_quiet_time_that_is_noticed_after_its_step_has_ended_counts_once():
     progress.record(1, 8)
     progress.record(1, 9.2)
     assert not progress.ideal.is_due
+
+
+@pytest.mark.parametrize("outlier", [0.7, 1.3, 1.5, 1.75, 4.0])
+def test_one_outlier_never_moves_a_settled_ideal_time(outlier):
+    """A job that has just become first may still wait for packets that it sent at a low level."""
+    ideal, values = IdealTime(), set()
+    for number, seconds in enumerate([1.0] * 5 + [outlier] + [1.0] * 5):
+        ideal.record(seconds, 1, is_unhindered=True)
+        if number >= 4:
+            values.add(ideal.value)
+    assert values == {1.0}
