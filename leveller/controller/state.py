@@ -310,11 +310,12 @@ class ControllerState:
         if self.policy != "lowest-rate-first":
             return f"{own}; the policy is {self.policy}"
         kept = self._leaders & first_jobs(self._view.flows, self._levels)
+        margin = f"since the first job's rate counts as {100 * MARGIN:g} % lower while its links are not congested"
         if job.id in kept and behind:
-            return f"{own}; it stays first until the rate of a job that it meets is {100 * MARGIN:g} % lower"
+            return f"{own}; it stays first, {margin}"
         why = f"{own}; of the {len(met)} jobs that it meets {len(behind)} are further behind and go before it"
         if faster := ", ".join(sorted(met & kept - behind)):
-            why += f"; so does {faster}, until this job's rate is {100 * MARGIN:g} % lower than that job's"
+            why += f"; {faster} is ahead but stays first, {margin}"
         return why
 
 

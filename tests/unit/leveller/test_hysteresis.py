@@ -66,5 +66,5 @@ def test_the_order_returns_after_a_turn_at_the_top_and_is_explained_while_it_hol
     assert firsts(state, CROSSING[:2]) + firsts(state, [(1.0, 0.96)], b={"overdue": True}) == "aab"
     assert "stays first" not in state.explain("a")["why"]
     assert firsts(state, [(1.0, 0.96)]) == "a"
-    assert state.explain("a")["why"].endswith("it stays first until the rate of a job that it meets is 5 % lower")
-    assert state.explain("b")["why"].endswith("so does a, until this job's rate is 5 % lower than that job's")
+    assert "; it stays first, since the first job's rate counts as 5 % lower" in state.explain("a")["why"]
+    assert "; a is ahead but stays first" in state.explain("b")["why"]
