@@ -72,7 +72,7 @@ class TrainingJob(EndlessJob):
     """A drawn job on two hosts."""
 
     def __init__(self, bed: Testbed, folder: Path, number: int, drawn: Drawn, backend: str) -> None:
-        self.drawn, self.ideal = drawn, 0.0
+        self.drawn, self.ideal, self.alone = drawn, 0.0, list[float]()
         program = ["endless_ddp", int(drawn.send * TRUNKS[backend] / 8), drawn.compute]
         program += [drawn.slow_steps, drawn.save_every, drawn.save_seconds]
         super().__init__(bed, folder / f"job{number}", Launch([2 * number, 2 * number + 1], backend), program)
@@ -82,7 +82,9 @@ class TrainingJob(EndlessJob):
         self.release()
         self.await_steps(ALONE_STEPS + 1)
         self.hold()
-        self.ideal = median(end.time - end.saving - before.time for before, end in pairwise(self.ends()[-ALONE_STEPS:]))
+        self.alone = [end.time - end.saving - before.time for before, end in pairwise(self.ends()[-ALONE_STEPS:])]
+        # A rank's steps may alternate between long and short, and their median would then be one of the two.
+        self.ideal = median(map(fmean, pairwise(self.alone)))
 
     def rate(self, begin: float, end: float) -> float:
         """Returns R between two moments. A step across either counts in proportion, so that no stall is lost."""
@@ -101,6 +103,7 @@ class Outcome:
     readings: list[list[float]]
     ideals: list[float]
     optimum: float | None
+    alone: list[list[float]]  # the steps that the ideal times are from
 
     @property
     def shown(self) -> list[float]:
@@ -163,7 +166,7 @@ def measure(seed: int, backend: str, window: float) -> Outcome:
     shutil.rmtree(folder, ignore_errors=True)
     fluid = [examples.job(job.name, job.drawn.compute, job.ideal - job.drawn.compute) for job in jobs]
     optimum = None if any(each.save_seconds for each in drawn) else best(fluid, examples.LINK, 150, 6).found
-    return Outcome(seed, rates[0], rates[1], shown, [job.ideal for job in jobs], optimum)
+    return Outcome(seed, rates[0], rates[1], shown, [job.ideal for job in jobs], optimum, [job.alone for job in jobs])
 
 
 def _row(outcome: Outcome) -> list[str]:
