@@ -85,8 +85,8 @@ class JobReport(msgspec.Struct, frozen=True):
     seconds of one alone, from `measured` ones, or None; `rate`: R, None where unknown; `user`: who runs it; `claimed`:
     the name that it asks for, where `id` differs; `problem`: why no iteration is counted; `due`: its ideal time should
     be measured again; `overdue`: it starves or pauses; `quiet`: the seconds for which this host has had none of its
-    data in the network, 0 if that is unknown; `default_window`: R covers only its last steps. The rest is from the jobs
-    file.
+    data in the network, 0 if that is unknown; `default_window`: R covers only its last steps; `stalled`: its packets
+    from this host go unanswered. The rest is from the jobs file.
     """
 
     id: Name
@@ -107,6 +107,7 @@ class JobReport(msgspec.Struct, frozen=True):
     overdue: bool = False
     quiet: Seconds = 0.0
     default_window: bool = False
+    stalled: bool = False
 
 
 class Report(msgspec.Struct, tag="report", frozen=True):

@@ -146,13 +146,16 @@ class Agent:
         self._activity.update(time.monotonic(), known)
         flows: dict[str, dict[FiveTuple, tuple[str, ...]]] = {}
         quiet: dict[str, float] = {}
+        stalled: dict[str, bool] = {}
         control: set[FiveTuple] = set()
         outputs = OutputFinder()
         for job, claim in claims.items():
             pids = found[claim]
             over_tcp = connections_of(pids, known)
             over_rdma = self._pairs.flows_of(pids) | self._said.rdma_flows_of(pids)
-            quiet[job] = 0.0 if over_rdma else self._activity.quiet_seconds(over_tcp, self._said.marked_flows_of(pids))
+            of_calls = self._said.marked_flows_of(pids)
+            quiet[job] = 0.0 if over_rdma else self._activity.quiet_seconds(over_tcp, of_calls)
+            stalled[job] = self._activity.is_stalled(over_tcp, of_calls)
             control |= self._activity.control_flows(over_tcp)
             mine = [*(each.flow for each in over_tcp), *over_rdma]
             flows[job] = {flow: self._paths.path_of(flow) if self._paths else () for flow in sorted(mine)}
@@ -160,7 +163,7 @@ class Agent:
                 logs.follow({} if job in self._stepping else outputs.files_of(found[claim]))
         self._forget_all_but(claims.keys())
         changed = self.jobs.flows(flows) or control != self.jobs.control
-        self.jobs.quiet, self.jobs.control = quiet, control
+        self.jobs.quiet, self.jobs.stalled, self.jobs.control = quiet, stalled, control
         early, self._early_steps = self._early_steps, {}
         for pid in early.keys() & self._job_of.keys():
             self._step(pid, *early[pid])

@@ -80,6 +80,7 @@ class AgentJobs:
         self.ranked: dict[FiveTuple, int] = {}
         self.count = 1
         self.quiet: dict[str, float] = {}  # as of JobReport
+        self.stalled: dict[str, bool] = {}
         self.control: set[FiveTuple] = set()  # flows of short messages
         self._alone_since: float | None = None
 
@@ -222,6 +223,7 @@ class AgentJobs:
             overdue=job.progress.is_overdue(now),
             quiet=self.quiet.get(name, 0.0),
             default_window=self._window is None,
+            stalled=self.stalled.get(name, False),
         )
 
 

@@ -69,6 +69,7 @@ class ControllerState:
         self._suspended_until, self._is_suspended = -math.inf, False
         self._urgent: dict[str, str] = {}
         self._leaders: set[str] = set()
+        self._raised_at: dict[str, int] = {}  # of the jobs at the top: their iterations when they got there
         self._view = ClusterView(0.0, {}, [])
         self._levels = Levels(1, {})
 
@@ -146,7 +147,8 @@ class ControllerState:
         levels = Levels(1, {}) if self._is_suspended else self._policy.levels(ranked)
         if levels is not self._levels:  # between its rankings, a lazy policy has not looked at the rates
             self._levels, self._leaders = levels, leaders
-        return self._news(profiling, self._first(rivals), rivals, _quiet_jobs(reports, merged))
+        first = self._without_stalled(self._first(rivals), reports)
+        return self._news(profiling, first, rivals, _quiet_jobs(reports, merged))
 
     def _urgent_jobs(self, jobs: Mapping[str, JobReport], rivals: Mapping[str, set[str]], now: float) -> dict[str, str]:
         """Returns the jobs that go first whatever their rates, each with the reason."""
@@ -167,6 +169,14 @@ class ControllerState:
         unmarked = {flow.job for flow in self._view.flows if flow.id in refused and rivals[flow.job]}
         without_flows = self._view.jobs.keys() - rivals.keys()
         return without_flows | (first_jobs(self._view.flows, self._levels) - unmarked)
+
+    def _without_stalled(self, first: set[str], reports: Collection[JobReport]) -> set[str]:
+        """Packets keep the mark that they left with, so a job that has just been raised may still wait for them.
+
+        Later stalls are not other jobs' doing. They must not keep a job on a lossy link from being measured.
+        """
+        self._raised_at = {name: self._raised_at.get(name, self._completed[name]) for name in first}
+        return first - {job.id for job in reports if job.stalled and job.completed <= self._raised_at.get(job.id, -1)}
 
     def _news(
         self, profiling: Collection[str], first: Collection[str], rivals: Mapping[str, set[str]], quiet: Collection[str]

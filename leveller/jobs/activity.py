@@ -16,6 +16,8 @@ __all__ = ["Activity"]
 
 #: A connection that takes this many bytes between two scans carries data. Heartbeats, which never pause, take fewer.
 _DATA_BYTES = 64 << 10
+#: TCP's least retransmission timeout, in seconds.
+_STALL_SECONDS = 0.2
 
 
 class Activity:
@@ -46,7 +48,13 @@ class Activity:
 
         of_calls: flows that carry no heartbeats, so that the job waits for even a short message on them
         """
+        return min((0.0 if each.undelivered else each.silent for each in self._awaited(of_job, of_calls)), default=0.0)
+
+    def is_stalled(self, of_job: Collection[Connection], of_calls: Collection[FiveTuple] = ()) -> bool:
+        """Whether packets of the job are held up in the network. Data that a peer does not read is not in flight."""
+        return any(each.in_flight and each.silent > _STALL_SECONDS for each in self._awaited(of_job, of_calls))
+
+    def _awaited(self, of_job: Collection[Connection], of_calls: Collection[FiveTuple]) -> list[Connection]:
         if not any(each.inode in self._data_at for each in of_job):
-            return 0.0
-        awaited = (each for each in of_job if each.inode in self._data_at or each.flow in of_calls)
-        return min(0.0 if each.undelivered else each.silent for each in awaited)
+            return []
+        return [each for each in of_job if each.inode in self._data_at or each.flow in of_calls]

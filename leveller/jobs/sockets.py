@@ -31,6 +31,7 @@ _MESSAGE = struct.Struct("=BBBB2s2s16s16sIQIIIII")  # inet_diag_msg; ports in ne
 # dsack_dups. An older kernel's is shorter.
 _TCP_INFO = struct.Struct("=16xI48xI8xI16xI16xQQ12xI4xI56xI")
 _TCP_SILENCES = struct.Struct("=52xII")  # last_data_recv and last_ack_recv, in ms
+_TCP_UNACKED = struct.Struct("=24xI")
 _LONGEST_WAIT = 2.0
 
 
@@ -53,6 +54,7 @@ class Connection:
     dscp: int = 0
     undelivered: int = 0  # bytes in the send queue
     silent: float = 0.0  # the seconds since the last packet of the peer
+    in_flight: int = 0  # packets that are sent and not acknowledged
 
 
 def parse_dump(data: bytes, states: int = 1 << _ESTABLISHED) -> tuple[list[Connection], bool]:
@@ -93,7 +95,7 @@ def _connection(body: bytes, states: int) -> Connection | None:
     return Connection(
         FiveTuple("tcp", ends[0], ports[0], ends[1], ports[1]), rest[-1], sent, received, packets, retransmitted,
         duplicates, window * mss, max(0, rtt - least_rtt) / 1e6, traffic_class[0] >> 2,
-        rest[-3], min(_TCP_SILENCES.unpack_from(info)) / 1e3,
+        rest[-3], min(_TCP_SILENCES.unpack_from(info)) / 1e3, *_TCP_UNACKED.unpack_from(info),
     )  # fmt: skip
 
 

@@ -14,6 +14,7 @@ from leveller.controller.state import ControllerState
 from leveller.core.levels import LowestRateFirst
 from leveller.core.marking import Marking
 from leveller.core.model import FiveTuple
+from leveller.core.profiling import Profiler
 from leveller.core.rate import Progress
 from leveller.jobs.activity import Activity
 from leveller.jobs.sockets import Connection, connections
@@ -39,6 +40,30 @@ def test_undelivered_data_ends_it_on_an_old_connection_or_a_new_one() -> None:
     used = replace(DATA, received=10**6)
     assert quiet_after([DATA], [used], [replace(used, undelivered=1)]) == 0
     assert quiet_after([DATA], [used], [used, Connection(FLOW, 3, 0, undelivered=10**5, silent=9.0)]) == 0
+
+
+@pytest.mark.parametrize(("in_flight", "silent", "is_stalled"), [(3, 0.9, True), (3, 0.01, False), (0, 0.9, False)])
+def test_a_job_is_stalled_while_packets_of_its_data_go_unanswered(in_flight, silent, is_stalled):
+    scan = [
+        replace(DATA, undelivered=10**5, in_flight=in_flight, silent=silent),
+        replace(CONTROL, in_flight=1, silent=9),
+    ]
+    activity = Activity()
+    activity.update(0.0, scan)
+    assert activity.is_stalled(scan) == is_stalled
+
+
+def test_a_stall_on_any_host_keeps_a_job_from_being_first_only_in_the_step_in_which_it_was_raised():
+    state, said = ControllerState(LowestRateFirst(3), Profiler(interval=1000.0)), []
+    state.join("one", 0)
+    state.join("other", 0)
+    for now, (completed, is_stalled) in enumerate([(3, True), (3, False), (3, True), (4, True)]):
+        for port, host in enumerate(state.hosts):
+            flows = [FlowReport(*FLOW._replace(source_port=port), ("link",))]
+            job = JobReport("a", completed, ideal=1.0, rate=0.5, flows=flows, stalled=is_stalled and host == "other")
+            state.report(host, Report(now, 1, [job]), now)
+        said.append(state.rank(now)["one"].first)
+    assert said == [[], ["a"], [], ["a"]]
 
 
 def test_a_job_whose_data_takes_another_way_is_never_quiet() -> None:

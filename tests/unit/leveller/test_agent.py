@@ -140,6 +140,13 @@ def test_a_job_is_not_quiet_while_a_short_message_of_its_calls_waits(agent, scan
     assert agent.jobs.quiet[JOB] == 0.2
 
 
+def test_a_stall_is_reported(agent, scan):
+    scan(DATA)
+    for in_flight in (0, 3, 0):
+        scan(replace(USED, undelivered=4000, in_flight=in_flight))
+        assert [job.stalled for job in agent.jobs.report(0, 0).jobs if job.id == JOB] == [in_flight > 0]
+
+
 def test_the_connections_of_a_processs_calls_are_those_that_it_lists(monkeypatch):
     monkeypatch.setattr(theseus, "NAME", f"\0leveller-{JOB}")
     one, other = (bytes(10) + b"\xff\xff" + bytes([10, 0, 0, host]) for host in (1, 2))
