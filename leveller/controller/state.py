@@ -175,8 +175,9 @@ class ControllerState:
 
         Later stalls are not other jobs' doing. They must not keep a job on a lossy link from being measured.
         """
-        self._raised_at = {name: self._raised_at.get(name, self._completed[name]) for name in first}
-        return first - {job.id for job in reports if job.stalled and job.completed <= self._raised_at.get(job.id, -1)}
+        completed = self._completed
+        self._raised_at = {name: self._raised_at.get(name, completed[name]) for name in first if self._rivals.get(name)}
+        return first - {job.id for job in reports if job.stalled and completed[job.id] == self._raised_at.get(job.id)}
 
     def _news(
         self, profiling: Collection[str], first: Collection[str], rivals: Mapping[str, set[str]], quiet: Collection[str]

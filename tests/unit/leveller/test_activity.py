@@ -57,13 +57,14 @@ def test_a_stall_on_any_host_keeps_a_job_from_being_first_only_in_the_step_in_wh
     state, said = ControllerState(LowestRateFirst(3), Profiler(interval=1000.0)), []
     state.join("one", 0)
     state.join("other", 0)
-    for now, (completed, is_stalled) in enumerate([(3, True), (3, False), (3, True), (4, True)]):
-        for port, host in enumerate(state.hosts):
-            flows = [FlowReport(*FLOW._replace(source_port=port), ("link",))]
-            job = JobReport("a", completed, ideal=1.0, rate=0.5, flows=flows, stalled=is_stalled and host == "other")
-            state.report(host, Report(now, 1, [job]), now)
+    one, other, rival = ([FlowReport(*FLOW._replace(source_port=port), ("link",))] for port in range(3))
+    rounds = [(3, 0.4, True), (3, 0.4, False), (3, 0.4, True), (4, 0.4, True), (4, 0.6, True), (4, 0.4, True)]
+    for now, (completed, rate, is_stalled) in enumerate(rounds):
+        jobs = [JobReport("a", completed, ideal=1.0, rate=rate, flows=one)]
+        state.report("one", Report(now, 1, [*jobs, JobReport("b", 3, ideal=1.0, rate=0.5, flows=rival)]), now)
+        state.report("other", Report(now, 1, [JobReport("a", flows=other, stalled=is_stalled)]), now)
         said.append(state.rank(now)["one"].first)
-    assert said == [[], ["a"], [], ["a"]]
+    assert said == [[], ["a"], [], ["a"], ["b"], []]
 
 
 def test_a_job_whose_data_takes_another_way_is_never_quiet() -> None:
