@@ -27,11 +27,9 @@ _INFO, _TOS, _TCLASS = 2, 5, 6  # INET_DIAG_*
 _EXTENSIONS = sum(1 << (each - 1) for each in (_INFO, _TOS, _TCLASS))
 _HEADER = struct.Struct("=IHHII")
 _MESSAGE = struct.Struct("=BBBB2s2s16s16sIQIIIII")  # inet_diag_msg; ports in network order
-# Of struct tcp_info: snd_mss, rtt, snd_cwnd, total_retrans, bytes_acked, bytes_received, min_rtt, data_segs_out and
-# dsack_dups. An older kernel's is shorter.
-_TCP_INFO = struct.Struct("=16xI48xI8xI16xI16xQQ12xI4xI56xI")
-_TCP_SILENCES = struct.Struct("=52xII")  # last_data_recv and last_ack_recv, in ms
-_TCP_UNACKED = struct.Struct("=24xI")
+# Of struct tcp_info: snd_mss, unacked, last_data_recv and last_ack_recv (in ms), rtt, snd_cwnd, total_retrans,
+# bytes_acked, bytes_received, min_rtt, data_segs_out and dsack_dups. An older kernel's is shorter.
+_TCP_INFO = struct.Struct("=16xI4xI24xII8xI8xI16xI16xQQ12xI4xI56xI")
 _LONGEST_WAIT = 2.0
 
 
@@ -90,12 +88,14 @@ def _connection(body: bytes, states: int) -> Connection | None:
     ports = [int.from_bytes(each, "big") for each in (sport, dport)]
     attributes = dict(_attributes(body[_MESSAGE.size :]))
     info = attributes.get(_INFO, b"").ljust(_TCP_INFO.size, b"\0")
-    mss, rtt, window, retransmitted, sent, received, least_rtt, packets, duplicates = _TCP_INFO.unpack_from(info)
+    mss, in_flight, data_ms, ack_ms, rtt, window, retransmitted, sent, received, least_rtt, packets, duplicates = (
+        _TCP_INFO.unpack_from(info)
+    )
     traffic_class = attributes.get(_TCLASS if ":" in ends[0] else _TOS) or b"\0"
     return Connection(
         FiveTuple("tcp", ends[0], ports[0], ends[1], ports[1]), rest[-1], sent, received, packets, retransmitted,
         duplicates, window * mss, max(0, rtt - least_rtt) / 1e6, traffic_class[0] >> 2,
-        rest[-3], min(_TCP_SILENCES.unpack_from(info)) / 1e3, *_TCP_UNACKED.unpack_from(info),
+        rest[-3], min(data_ms, ack_ms) / 1e3, in_flight,
     )  # fmt: skip
 
 
