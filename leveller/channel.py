@@ -14,6 +14,7 @@ from pathlib import Path
 
 from leveller.core.marking import Marking
 from leveller.wire import LONGEST, BadMessage, Message, decode, encode
+from theseus_common import tcp
 from theseus_common.files import naming, read_limited
 from theseus_common.secure_channel import (
     CONNECTION_ERRORS,
@@ -36,6 +37,7 @@ _PROTOCOL = Protocol(
     label=lambda purpose: b"leveller " + purpose + b"\0",
 )
 _HANDSHAKE_SECONDS = 3.0
+_DSCP = Marking().control  # above all levels, so that messages do not queue behind the jobs' traffic
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 30, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 6}  # 90 s in all
 
 
@@ -94,14 +96,6 @@ class Channel(SecureStream):
             raise Refused(str(error)) from None
 
 
-def _mark_as_control(writer: asyncio.StreamWriter) -> None:
-    """Sets a DSCP above all levels, so that control messages do not queue behind the jobs' traffic."""
-    raw = writer.get_extra_info("socket")
-    for level, option in ((socket.IPPROTO_IP, socket.IP_TOS), (socket.IPPROTO_IPV6, socket.IPV6_TCLASS)):
-        with contextlib.suppress(OSError):
-            raw.setsockopt(level, option, Marking().control << 2)
-
-
 def _keep_alive(writer: asyncio.StreamWriter) -> None:
     """A connection between agents may be idle for any time, so only probes show that the peer's host is gone."""
     raw = writer.get_extra_info("socket")
@@ -122,9 +116,8 @@ async def connect(host: str, port: int, secret: bytes) -> Channel:
 
 
 async def _connect(host: str, port: int, secret: bytes) -> Channel:
-    reader, writer = await asyncio.open_connection(host, port, limit=2 * LONGEST)
+    reader, writer = await asyncio.open_connection(sock=await tcp.connect(host, port, _DSCP), limit=2 * LONGEST)
     try:
-        _mark_as_control(writer)
         _keep_alive(writer)
         handshake = Handshake(_PROTOCOL, secret, reader, writer)
         await handshake.connect()
@@ -143,11 +136,13 @@ async def serve(
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         # Python 3.11 prints a traceback for a handler that ends cancelled, as at Ctrl-C. Nothing awaits this task.
         with contextlib.closing(writer), contextlib.suppress(*CONNECTION_ERRORS, asyncio.CancelledError):
-            _mark_as_control(writer)
             _keep_alive(writer)
             handshake = Handshake(_PROTOCOL, secret, reader, writer)
             with limit.slot():
                 await asyncio.wait_for(handshake.accept(), _HANDSHAKE_SECONDS)
             await handle(Channel(reader, writer, handshake.key(b"down"), handshake.key(b"up")))
 
-    return await asyncio.start_server(accept, host, port, limit=2 * LONGEST)
+    server = await asyncio.start_server(accept, host, port, limit=2 * LONGEST, start_serving=False)
+    tcp.set_dscp(server.sockets, _DSCP)
+    await server.start_serving()
+    return server

@@ -21,6 +21,8 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+from theseus_common import tcp
+
 __all__ = ["CONNECTION_ERRORS", "Handshake", "HandshakeLimit", "Protocol", "Refused", "SecureStream"]
 
 _NONCE_BYTES = _PROOF_BYTES = 32
@@ -139,6 +141,11 @@ class SecureStream:
     def backlog(self) -> int:
         """The bytes that are queued for sending."""
         return self._writer.transport.get_write_buffer_size()
+
+    def set_dscp(self, dscp: int) -> None:
+        """Marks the packets of this end."""
+        if (raw := self._writer.get_extra_info("socket")) is not None:
+            tcp.set_dscp([raw], dscp)
 
     def send_frame(self, payload: bytes, *fields: int) -> None:
         """Queues a frame without blocking. Drops the connection and raises Refused if the peer has stopped reading."""

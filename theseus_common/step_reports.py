@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 
 from theseus_common.frames import Packer, frame, peer_credentials
 
-__all__ = ["StepReporter"]
+__all__ = ["StepReporter", "is_leveller_running"]
 
 _NAME = "\0theseus-leveller"
 _HELLO, _STEP, _VERSION = 1, 4, 1
@@ -59,22 +59,32 @@ class StepReporter:
     def _connect(self) -> bool:
         self._try_at = time.monotonic() + _RETRY_SECONDS
         job = _job(self.environment())
-        if not job:
-            return False
-        try:
-            connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
-        except OSError:  # out of descriptors
-            return False
-        try:
-            connection.connect(_NAME)
-            if peer_credentials(connection)[1] not in (0, os.geteuid()):
-                raise PermissionError("another user's process listens there")
-            connection.send(_hello(job), socket.MSG_NOSIGNAL)
-        except OSError:
-            connection.close()
-            return False
-        self._connection = connection
-        return True
+        self._connection = _connect(_hello(job)) if job else None
+        return self._connection is not None
+
+
+def is_leveller_running() -> bool:
+    """Whether this host has a LEVELLER agent, and with it jobs whose packets go before unmarked ones."""
+    connection = _connect(b"")
+    if connection is not None:
+        connection.close()
+    return connection is not None
+
+
+def _connect(greeting: bytes) -> socket.socket | None:
+    try:
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+    except OSError:  # out of descriptors
+        return None
+    try:
+        connection.connect(_NAME)
+        if peer_credentials(connection)[1] not in (0, os.geteuid()):
+            raise PermissionError("another user's process listens there")
+        connection.send(greeting, socket.MSG_NOSIGNAL)
+    except OSError:
+        connection.close()
+        return None
+    return connection
 
 
 def _job(given: Mapping[str, str]) -> str:

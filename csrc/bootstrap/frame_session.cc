@@ -111,6 +111,7 @@ FrameSession::FrameSession(ProcessServer& server, const Hello& hello, bool dials
 }
 
 void FrameSession::set_dscp(uint8_t dscp) {
+  dscp = std::max(dscp, control_dscp.load(std::memory_order_relaxed));
   if (std::exchange(dscp_, dscp) != dscp && connection_ != nullptr) set_socket_dscp(connection_->fd(), dscp);
 }
 

@@ -96,7 +96,7 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   // While set, a peer on another host counts as gone only after both a clean end and a refusal. A proxy can cause the
   // first, and a firewall the second.
   void set_persistent(bool persistent) { is_persistent_ = persistent; }
-  // For the packets of this end, on this connection and on later ones.
+  // For the packets of this end, on this connection and on later ones. They get at least control_dscp.
   void set_dscp(uint8_t dscp);
   // Further listeners of the peer.
   void add_addresses(const std::vector<Address>& addresses);

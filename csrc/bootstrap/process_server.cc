@@ -14,6 +14,7 @@
 
 #include "base/env.h"
 #include "base/log.h"
+#include "base/os/dscp.h"
 #include "base/os/per_process.h"
 #include "base/os/thread.h"
 #include "bootstrap/interfaces.h"
@@ -304,9 +305,15 @@ Result<Address> ProcessServer::listen_at(const Address& address) {
     }
     outcome = listening_[address.to_string()] = address.with_port(listener->local_address().port());
     THESEUS_INFO(kLogBootstrap, "listening at %s", outcome->to_string().c_str());
+    tcp_listeners_.push_back(listener->fd());
     serve(std::make_shared<Socket>(std::move(listener).value()), false);
   });
   return outcome;
+}
+
+void ProcessServer::mark_control_traffic(uint8_t dscp) {
+  if (control_dscp.exchange(dscp, std::memory_order_relaxed) == dscp) return;
+  for (const int listener : tcp_listeners_) set_socket_dscp(listener, dscp);
 }
 
 std::vector<Address> ProcessServer::listeners_for(const Address& peer) {

@@ -103,6 +103,9 @@ class ProcessServer {
   // Those of its listeners that a process at `peer` may reach, as far as addresses tell.
   std::vector<Address> listeners_for(const Address& peer);
 
+  // Sets control_dscp, for later connections and for the answers of all listeners. On the watch thread.
+  void mark_control_traffic(uint8_t dscp);
+
   // Connects and sends the hello.
   static Result<Socket> connect(const std::vector<Address>& to, const Hello& hello, const Deadline& deadline,
                                 const Address& source = {});
@@ -147,6 +150,7 @@ class ProcessServer {
   std::function<void(const Status&)> on_accept_failure_;
   uint64_t report_accept_failure_ns_ = 0;     // 0: the last accept succeeded
   std::map<std::string, Address> listening_;  // by the address asked for
+  std::vector<int> tcp_listeners_;            // their descriptors
 };
 
 }  // namespace theseus

@@ -16,6 +16,7 @@
 #include <fstream>
 #include <utility>
 
+#include "base/os/dscp.h"
 #include "base/os/peer_user.h"
 
 namespace theseus {
@@ -181,8 +182,10 @@ Result<Socket> Socket::open_tcp(const Address& to) {
   if (!to.valid() || to.port() == 0)
     return Status::argument("cannot connect to " + to.to_string() + ": no such address");
   auto socket = open_socket(to.family(), "connect to " + to.to_string());
-  if (socket.ok()) set_option(socket->fd(), IPPROTO_TCP, TCP_NODELAY, 1);
-  if (socket.ok() && !to.is_loopback()) set_option(socket->fd(), IPPROTO_TCP, TCP_MAXSEG, kSafeSegmentBytes);
+  if (!socket.ok()) return socket;
+  set_control_dscp(socket->fd());
+  set_option(socket->fd(), IPPROTO_TCP, TCP_NODELAY, 1);
+  if (!to.is_loopback()) set_option(socket->fd(), IPPROTO_TCP, TCP_MAXSEG, kSafeSegmentBytes);
   return socket;
 }
 
@@ -233,6 +236,7 @@ Result<Socket> Socket::connect_any(const std::vector<Address>& to, const Deadlin
 Result<Socket> Socket::listen(const Address& at, int backlog) {
   auto socket = open_socket(at.family(), "listen at " + at.to_string());
   if (!socket.ok()) return socket;
+  set_control_dscp(socket->fd());
   set_option(socket->fd(), SOL_SOCKET, SO_REUSEADDR, 1);
   if (at.family() == AF_INET6) {
     const bool wildcard = at.same_ip(Address::any(AF_INET6, 0));

@@ -11,6 +11,7 @@
 
 #include "base/clock.h"
 #include "base/env.h"
+#include "base/os/dscp.h"
 
 namespace theseus {
 namespace {
@@ -85,6 +86,7 @@ Status TcpConnector::begin() {
   connected_ = false;
   hello_sent_ = 0;
   retry_at_ns_ = std::min(now_ns() + kAttemptNs, give_up_ns_);
+  set_control_dscp(descriptor);
   set_option(descriptor, IPPROTO_TCP, TCP_NODELAY, 1);
   if (segment_bytes_ > 0) set_option(descriptor, IPPROTO_TCP, TCP_MAXSEG, segment_bytes_);
   socket_.set_data_options(buffer_bytes_);

@@ -26,6 +26,7 @@ class Activity:
     def __init__(self) -> None:
         self._bytes: dict[int, int] = {}  # by inode
         self._data_at: dict[int, float] = {}
+        self._opening: set[int] = set()  # new in the last scan, with undelivered bytes
 
     def update(self, now: float, connections: Collection[Connection]) -> None:
         """Takes in a scan of all connections."""
@@ -33,6 +34,7 @@ class Activity:
         self._data_at = {
             inode: at for inode, at in self._data_at.items() if inode in self._bytes and now - at < LONGEST_PAUSE
         }
+        self._opening = {each.inode for each in connections if each.undelivered and each.inode not in before}
         for each in connections:
             moved = self._bytes[each.inode] - before.get(each.inode, math.inf)
             if max(0, moved) + each.undelivered >= _DATA_BYTES:
@@ -57,4 +59,9 @@ class Activity:
     def _awaited(self, of_job: Collection[Connection], of_calls: Collection[FiveTuple]) -> list[Connection]:
         if not any(each.inode in self._data_at for each in of_job):
             return []
-        return [each for each in of_job if each.inode in self._data_at or each.flow in of_calls]
+        # A new connection may replace a starved one, and its process lists it among `of_calls` only a moment later.
+        return [
+            each
+            for each in of_job
+            if each.inode in self._data_at or each.inode in self._opening or each.flow in of_calls
+        ]

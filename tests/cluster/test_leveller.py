@@ -66,6 +66,19 @@ while True:
             print(port, tos >> 2, flush=True)
 """
 
+# Prints the flags and the DSCP of each TCP packet that opens a connection over the NIC with an address, or answers one.
+_HANDSHAKES = """
+import socket, sys
+packets = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(3))
+own = socket.inet_aton(sys.argv[1])
+print("ready", flush=True)
+while True:
+    packet, (interface, protocol, *_) = packets.recvfrom(64)
+    is_syn = protocol == 0x800 and packet[9] == 6 and packet[33] & 2
+    if is_syn and interface != "lo" and own in (packet[12:16], packet[16:20]):
+        print("SYN-ACK" if packet[33] & 16 else "SYN", packet[1] >> 2, flush=True)
+"""
+
 
 class Output:
     """A process on a host, and the lines it prints."""
@@ -295,6 +308,29 @@ def test_an_unchanged_job_needs_no_name_log_or_option(tmp_path: Path) -> None:
         assert (shown["job"], shown["hosts"]) == (job.name, ["host0", "host1"])
         assert shown["ideal"] and shown["flows"] > 0
         assert len(deployed.status()["jobs"]) == 1
+
+
+@pytest.mark.slow
+def test_a_job_reconnects_with_the_highest_mark_only_beside_leveller(tmp_path):
+    """An outage makes the ranks and Theseus's agents replace their connections."""
+    with Testbed(2, 1, "1gbit", priorities=True) as bed:
+        job = TrainingJob(bed, tmp_path, 0, Drawn(0.2, 0.01, 0, 1000, 0.0, 0.0), "host")
+
+        def handshakes_after_an_outage():
+            job.await_steps(15)  # in which its processes notice whether LEVELLER runs
+            watcher = Output(bed, 1, code(_HANDSHAKES, bed.shape.address(1, 0)), tmp_path)
+            until(watcher.lines, "the watcher does not start")
+            bed.set_link(0, 0, up=False)
+            time.sleep(5)
+            bed.set_link(0, 0, up=True)
+            job.await_steps(10)
+            watcher.process.kill()
+            return set(watcher.lines()[1:])
+
+        with Deployment(bed, tmp_path) as deployed:
+            until(lambda: [each for each in deployed.status()["jobs"] if len(each["hosts"]) == 2], "it is not found")
+            assert handshakes_after_an_outage() == {"SYN 40", "SYN-ACK 40"}
+        assert handshakes_after_an_outage() == {"SYN 0", "SYN-ACK 0"}
 
 
 @pytest.mark.slow

@@ -34,6 +34,7 @@ enum Kind : uint32_t { kHello = 1, kLevel = 2, kConnections = 3, kRdmaPaths = 5 
 constexpr double kLevellerTickSeconds = 0.25;
 constexpr int kTicksBetweenTries = 4;
 constexpr uint32_t kMaxLevels = 64;
+constexpr uint8_t kHighestDscp = Marks(kMarks, 1).dscp(0);
 // What fits into an empty socket; the agent marks the rest by itself.
 constexpr size_t kMaxConnections = 2000;
 // A process has one level, so a sample of its paths will do.
@@ -42,8 +43,8 @@ constexpr size_t kMaxRdmaPaths = 1000;
 // For the life of the process, like the watch thread, which alone touches it.
 class Client {
  public:
-  Client(EventLoop& loop, std::string name, std::string job)
-      : loop_(loop), name_(std::move(name)), job_(std::move(job)) {
+  Client(ProcessServer& server, std::string name, std::string job)
+      : server_(server), loop_(server.loop()), name_(std::move(name)), job_(std::move(job)) {
     ClassedConnections::begin();
     loop_.add_timer(kLevellerTickSeconds, [this] { tick(); });
     tick();
@@ -60,6 +61,8 @@ class Client {
     Result<Socket> agent = Socket::connect_unix(name_, Deadline::after(0));
     if (!agent.ok() || !peer_runs_as_this_user_or_root(agent->fd())) return;
     socket_ = std::move(*agent);
+    // Also without a level: a job gets one only after its connections have opened.
+    server_.mark_control_traffic(kHighestDscp);
     received_.reset();
     reported_version_ = ~ClassedConnections::version();
     reported_paths_ = 0;
@@ -128,10 +131,12 @@ class Client {
     loop_.unwatch(socket_.fd());
     socket_.close();
     ticks_ = 1;
+    server_.mark_control_traffic(0);
     if (ranked_) set_job_level(0, 1);
     ranked_ = false;
   }
 
+  ProcessServer& server_;
   EventLoop& loop_;
   const std::string name_;
   const std::string job_;
@@ -163,8 +168,7 @@ void JobLevelClient::start(const std::string& socket_name) {
   if (job.empty() || is_forked_child() || started.exchange(true)) return;
   const Result<ProcessServer*> server = ProcessServer::get();
   if (!server.ok()) return;
-  EventLoop& loop = server.value()->loop();
-  loop.post([&loop, socket_name, job] { new Client(loop, socket_name, job); });
+  server.value()->loop().post([server = *server, socket_name, job] { new Client(*server, socket_name, job); });
 }
 
 uint32_t job_number() {

@@ -45,6 +45,7 @@ void read(const sockaddr_storage& from, std::array<uint8_t, 16>& address, uint16
 void TrafficClass::join(int fd) {
   leave();
   fd_ = fd;
+  dscp_ = socket_dscp(fd);
   if (!class_registry().asked.load(std::memory_order_relaxed)) return;
   sockaddr_storage own{}, other{};
   socklen_t length = sizeof own;

@@ -19,7 +19,7 @@ struct ConnectionName {
   friend auto operator<=>(const ConnectionName&, const ConnectionName&) = default;
 };
 
-// Of one socket, whose owner closes it after leave(). Sockets begin with DSCP 0.
+// Of one socket, whose owner closes it after leave(). Until set(), it keeps the DSCP of its handshake.
 class TrafficClass {
  public:
   TrafficClass() = default;

@@ -42,6 +42,12 @@ def test_undelivered_data_ends_it_on_an_old_connection_or_a_new_one() -> None:
     assert quiet_after([DATA], [used], [used, Connection(FLOW, 3, 0, undelivered=10**5, silent=9.0)]) == 0
 
 
+def test_a_short_message_on_a_new_connection_ends_it_for_one_scan():
+    used, new = replace(DATA, received=10**6), Connection(FLOW, 3, 0, undelivered=100)
+    assert quiet_after([DATA], [used], [used, new]) == 0
+    assert quiet_after([DATA], [used], [used, new], [used, new]) == 5.0
+
+
 @pytest.mark.parametrize(("in_flight", "silent", "is_stalled"), [(3, 0.9, True), (3, 0.01, False), (0, 0.9, False)])
 def test_a_job_is_stalled_while_packets_of_its_data_go_unanswered(in_flight, silent, is_stalled):
     scan = [

@@ -8,6 +8,7 @@
 
 #include "base/env.h"
 #include "base/ids.h"
+#include "base/os/dscp.h"
 #include "base/wire.h"
 #include "bootstrap/socket.h"
 #include "malformed.h"
@@ -42,6 +43,9 @@ bool await_level(int level) {
   return testing::eventually([level] { return urgency_of(CoflowTag{}).job_level == level; }, kWaitSeconds);
 }
 
+// The DSCP of the packet that would open a connection now.
+int dscp_of_handshake() { return socket_dscp(Socket::open_tcp(Address::loopback(AF_INET, 1))->fd()); }
+
 // A process reports its job and its own marks, and takes the levels that the agent sends. Without an agent it has no
 // level.
 TEST(JobLevel, FollowsTheAgent) {
@@ -50,6 +54,7 @@ TEST(JobLevel, FollowsTheAgent) {
   const std::string name = "theseus-leveller-test-" + random_id().to_string();
   Result<Socket> listener = Socket::listen_unix(name);
   ASSERT_TRUE(listener.ok());
+  EXPECT_EQ(dscp_of_handshake(), 0);
   JobLevelClient::start(name);
   {
     Result<Socket> process = listener->accept(Deadline::after(kWaitSeconds));
@@ -63,6 +68,7 @@ TEST(JobLevel, FollowsTheAgent) {
     const Frame connections = receive(*process);
     EXPECT_EQ(connections.kind, 3u);
     EXPECT_EQ(connections.payload, std::string(4, '\0')) << "there are none";
+    EXPECT_EQ(dscp_of_handshake(), 40) << "before the job has a level";
 
     const uint32_t before = priority_changes.load();
     send_level(*process, 3, 6);

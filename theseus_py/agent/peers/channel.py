@@ -21,6 +21,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from theseus_common import tcp
 from theseus_common.secure_channel import (
     CONNECTION_ERRORS,
     Handshake,
@@ -29,11 +30,12 @@ from theseus_common.secure_channel import (
     Refused,
     SecureStream,
 )
+from theseus_common.step_reports import is_leveller_running
 
 __all__ = ["LONGEST_FRAME", "Address", "Channel", "Kind", "ProbeEnd", "key_of", "listen_sockets"]
 
 _log = logging.getLogger(__name__)
-_SEGMENT_BYTES = 1220
+_SEGMENT_BYTES = 1220  # fits the least MTU of IPv6, since a path may drop larger packets silently
 LONGEST_FRAME = 8 << 20
 _PROTOCOL = Protocol(
     name="Theseus agent",
@@ -58,6 +60,8 @@ _HANDSHAKE_SECONDS = 2.0
 _NEXT_SECONDS = 0.3  # until the next address is dialled as well
 _RETRY_SECONDS = 0.25
 _PORT_ATTEMPTS = 16
+_HIGHEST_DSCP = 40  # that of LEVELLER's first job
+_LEVELLER_SECONDS = 2.0  # between checks for its agent
 
 
 class Kind(enum.IntEnum):
@@ -115,19 +119,6 @@ def listen_sockets(addresses: Sequence[str], port: int) -> list[socket.socket]:
     return _listen_all(addresses, port)
 
 
-async def _connect(ip: str, port: int) -> socket.socket:
-    """Connects with segments that fit the least MTU of IPv6, since a path may drop larger ones without a word."""
-    family, _, _, _, where = socket.getaddrinfo(ip, port, flags=socket.AI_NUMERICHOST)[0]
-    with contextlib.ExitStack() as opened:
-        connection = opened.enter_context(socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP))
-        connection.setblocking(False)
-        with contextlib.suppress(OSError):
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _SEGMENT_BYTES)
-        await asyncio.get_running_loop().sock_connect(connection, where)
-        opened.pop_all()
-    return connection
-
-
 def _listen_all(addresses: Sequence[str], port: int) -> list[socket.socket]:
     listeners = []
     with contextlib.ExitStack() as opened:
@@ -178,6 +169,7 @@ class Channel:
         self._links: dict[str, _Link] = {}
         self._servers: list[asyncio.Server] = []
         self._port = 0
+        self._dscp = 0
         self._addresses: set[str] = set()  # that have, or failed to get, a listener
         self._added: list[str] = []  # by listen_also
         self.other_addresses: dict[str, list[str]] = {}  # those that other agents have added
@@ -189,6 +181,7 @@ class Channel:
         for listener in listeners:
             address, self._port = listener.getsockname()[:2]
             self._addresses.add(address)
+            tcp.set_dscp([listener], self._dscp)
             self._servers.append(await asyncio.start_server(self._accept, sock=listener, limit=2 * LONGEST_FRAME))
 
     def listen_also(self, addresses: Iterable[str]) -> None:
@@ -231,6 +224,7 @@ class Channel:
         `slowness` multiplies the time for which a link may be silent.
         """
         self._key, self._members = key, members
+        self._spawn(self._follow_leveller())
         self._spawn(self._ping(slowness * _PING_SECONDS))
         for host, address in dial.items():
             self._spawn(self._keep(host, address))
@@ -312,7 +306,8 @@ class Channel:
                 dial.cancel()
 
     async def _dial(self, host: str, ip: str, port: int) -> _Link:
-        reader, writer = await asyncio.open_connection(sock=await _connect(ip, port), limit=2 * LONGEST_FRAME)
+        connection = await tcp.connect(ip, port, self._dscp, segment_bytes=_SEGMENT_BYTES)
+        reader, writer = await asyncio.open_connection(sock=connection, limit=2 * LONGEST_FRAME)
         try:
             handshake = self._handshake(reader, writer)
             await handshake.connect(name=self._host.encode())
@@ -324,7 +319,7 @@ class Channel:
 
     async def open_probe(self, source: str, ip: str, port: int) -> ProbeEnd:
         """Connects from the address `source`. Raises OSError or EOFError; PermissionError if authentication fails."""
-        reader, writer = await asyncio.open_connection(ip, port, local_addr=(source, 0))
+        reader, writer = await asyncio.open_connection(sock=await tcp.connect(ip, port, self._dscp, source=source))
         try:
             handshake = self._handshake(reader, writer)
             await handshake.connect(b"probe", self._host.encode())
@@ -367,6 +362,7 @@ class Channel:
         if (old := self._links.get(link.host)) is not None:
             self._drop(old)  # the peer has restarted
         self._links[link.host] = link
+        link.stream.set_dscp(self._dscp)  # it may have changed during the handshake
         self._on_up(link.host)
         self._announce(link.host)
         try:
@@ -382,6 +378,17 @@ class Channel:
                     self._on_frame(link.host, kind, payload)
         finally:
             self._drop(link)
+
+    async def _follow_leveller(self) -> None:
+        """Marks all connections while jobs have levels. A starved link or probe would look like a dead NIC."""
+        while True:
+            if (dscp := _HIGHEST_DSCP if is_leveller_running() else 0) != self._dscp:
+                self._dscp = dscp
+                for server in self._servers:
+                    tcp.set_dscp(server.sockets, dscp)
+                for link in self._links.values():
+                    link.stream.set_dscp(dscp)
+            await asyncio.sleep(_LEVELLER_SECONDS)
 
     async def _ping(self, period: float) -> None:
         """Pings idle links and ends silent ones. Counts rounds instead of time, so that its own stalls end none."""
