@@ -24,7 +24,7 @@ def set_dscp(sockets: Iterable[_Socket], dscp: int) -> None:
 
 
 async def connect(host: str, port: int, dscp: int, *, source: str = "", segment_bytes: int = 0) -> socket.socket:
-    """Connects to the first address of a host that accepts. Raises the OSError of the last one.
+    """Connects to the first address of a host that accepts. Raises the OSError of the first, the preferred one.
 
     source: the local address, if not any
     segment_bytes: the largest segment, if not the path's
@@ -34,7 +34,7 @@ async def connect(host: str, port: int, dscp: int, *, source: str = "", segment_
         addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:  # only a name needs the resolver's thread
         addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    failure = OSError(f"{host} has no address")
+    failures: list[OSError] = []
     for family, kind, protocol, _, where in addresses:
         try:
             with contextlib.ExitStack() as opened:
@@ -49,7 +49,7 @@ async def connect(host: str, port: int, dscp: int, *, source: str = "", segment_
                 await loop.sock_connect(connection, where)
                 opened.pop_all()
         except OSError as error:
-            failure = error
+            failures.append(error)
         else:
             return connection
-    raise failure
+    raise failures[0]

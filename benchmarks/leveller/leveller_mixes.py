@@ -38,7 +38,7 @@ from theseus_py.testbed import Shape, Testbed
 
 TRUNKS = {"host": 50e6, "nccl": 10e6}  # bits per second; emulated GPUs are slow
 BURST = 8 << 10  # bytes; with more, an idle trunk would be faster than its rate, which no real link is
-SETTLING_STEPS, ALONE_STEPS, SLOW_STEPS = 30, 6, 12
+SETTLING_STEPS, ALONE_STEPS, SLOW_STEPS = 30, 7, 12
 NO_HARM, TRUE_WITHIN, NEAR = 0.97, 0.10, 0.95
 _STATUS_SECONDS = 5.0
 _LINUX_DEFAULTS = {"tcp_slow_start_after_idle": "1", "tcp_no_metrics_save": "0"}  # which the testbed changes
@@ -84,7 +84,7 @@ class TrainingJob(EndlessJob):
         self.hold()
         self.alone = [end.time - end.saving - before.time for before, end in pairwise(self.ends()[-ALONE_STEPS:])]
         # A rank's steps may alternate between long and short, and their median would then be one of the two.
-        self.ideal = median(map(fmean, pairwise(self.alone)))
+        self.ideal = fmean([median(self.alone[::2]), median(self.alone[1::2])])
 
     def rate(self, begin: float, end: float) -> float:
         """Returns R between two moments. A step across either counts in proportion, so that no stall is lost."""

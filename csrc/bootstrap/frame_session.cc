@@ -111,8 +111,18 @@ FrameSession::FrameSession(ProcessServer& server, const Hello& hello, bool dials
 }
 
 void FrameSession::set_dscp(uint8_t dscp) {
-  dscp = std::max(dscp, control_dscp.load(std::memory_order_relaxed));
-  if (std::exchange(dscp_, dscp) != dscp && connection_ != nullptr) set_socket_dscp(connection_->fd(), dscp);
+  dscp_ = dscp;
+  apply_dscp();
+}
+
+void FrameSession::note_bulk_data() {
+  has_bulk_data_ = true;
+  apply_dscp();
+}
+
+void FrameSession::apply_dscp() {
+  const uint8_t dscp = has_bulk_data_ ? dscp_ : std::max(dscp_, control_dscp.load(std::memory_order_relaxed));
+  if (connection_ != nullptr && std::exchange(dscp_of_socket_, dscp) != dscp) set_socket_dscp(connection_->fd(), dscp);
 }
 
 void FrameSession::add_addresses(const std::vector<Address>& addresses) {
@@ -227,6 +237,7 @@ bool FrameSession::rests() const {
 
 void FrameSession::heartbeat(uint32_t type, std::string_view payload) {
   if (state_ == State::Ended) return;
+  apply_dscp();
   const double elapsed = clock_.tick();
   if (rests()) {
     silent_ = 0;
@@ -387,7 +398,8 @@ void FrameSession::adopt(AttemptRef attempt) {
   stop_search();
   while (!attempts_.empty()) discard(attempts_.begin());
   proven_ = connection_->remote_address();
-  if (dscp_ != 0) set_socket_dscp(connection_->fd(), dscp_);
+  dscp_of_socket_ = socket_dscp(connection_->fd());
+  apply_dscp();
   was_closed_ = false;
   if (ever_heard_) THESEUS_INFO(kLogBootstrap, "resumed the control connection with %s", connection_->peer().c_str());
   heard();

@@ -85,6 +85,7 @@ Result<ProcessServer*> ProcessServer::get_forkable() {
 
 Result<ProcessServer*> ProcessServer::create() {
   raise_descriptor_limit();
+  control_dscp.store(0, std::memory_order_relaxed);  // a forked child has inherited its parent's
   std::unique_ptr<ProcessServer> server(new ProcessServer);
   server->unix_name_ = "theseus-" + std::to_string(getpid()) + "-" + random_id().to_string();
   auto unix_listener = Socket::listen_unix(server->unix_name_);

@@ -317,7 +317,7 @@ def test_a_job_reconnects_with_the_highest_mark_only_beside_leveller(tmp_path):
         job = TrainingJob(bed, tmp_path, 0, Drawn(0.2, 0.01, 0, 1000, 0.0, 0.0), "host")
 
         def handshakes_after_an_outage():
-            job.await_steps(15)  # in which its processes notice whether LEVELLER runs
+            job.await_steps(25)  # in which its processes notice whether LEVELLER runs
             watcher = Output(bed, 1, code(_HANDSHAKES, bed.shape.address(1, 0)), tmp_path)
             until(watcher.lines, "the watcher does not start")
             bed.set_link(0, 0, up=False)

@@ -102,7 +102,8 @@ Result<int> start_agent(const std::string& command, const std::string& job, cons
   posix_spawnattr_setsigdefault(&attributes, &all);
   posix_spawnattr_setflags(&attributes, POSIX_SPAWN_SETSID | POSIX_SPAWN_SETSIGMASK | POSIX_SPAWN_SETSIGDEF);
   // The shell exits at once, so the agent is reparented and never becomes a zombie of the application.
-  const std::string script = nics_for_agent() + command + " \"$@\" &";
+  // LEVELLER must not take it for a process of the job, or the agent's connections would get the job's level.
+  const std::string script = "unset LEVELLER_JOB; " + nics_for_agent() + command + " \"$@\" &";
   const char* arguments[] = {"sh", "-c", script.c_str(), "sh", "--job", job.c_str(), "--host", host.c_str(), nullptr};
   pid_t pid = -1;
   const int error = posix_spawn(&pid, "/bin/sh", &actions, &attributes, const_cast<char**>(arguments), environ);

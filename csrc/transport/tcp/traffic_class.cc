@@ -45,7 +45,8 @@ void read(const sockaddr_storage& from, std::array<uint8_t, 16>& address, uint16
 void TrafficClass::join(int fd) {
   leave();
   fd_ = fd;
-  dscp_ = socket_dscp(fd);
+  dscp_ = dscp_of_handshake_ = socket_dscp(fd);
+  was_lowered_ = false;
   if (!class_registry().asked.load(std::memory_order_relaxed)) return;
   sockaddr_storage own{}, other{};
   socklen_t length = sizeof own;
@@ -71,6 +72,7 @@ void TrafficClass::leave() {
 
 void TrafficClass::change(uint8_t dscp) {
   dscp_ = dscp;
+  was_lowered_ |= dscp < dscp_of_handshake_;
   if (fd_ >= 0) set_socket_dscp(fd_, dscp);
 }
 

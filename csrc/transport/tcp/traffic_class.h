@@ -35,12 +35,16 @@ class TrafficClass {
     if (dscp != dscp_) [[unlikely]]
       change(dscp);
   }
+  // Whether packets have had a lower DSCP than the handshake, and so may have starved although that was prompt.
+  bool was_lowered() const { return was_lowered_; }
 
  private:
   void change(uint8_t dscp);
 
   int fd_ = -1;
   uint8_t dscp_ = 0;
+  uint8_t dscp_of_handshake_ = 0;
+  bool was_lowered_ = false;
   ConnectionName name_;  // as it is listed; without ports: it is not
 };
 

@@ -86,7 +86,9 @@ void SideChannel::send(uint32_t connection, Signal signal, std::string_view payl
   auto frame = std::make_shared<const Frame>(
       Frame{static_cast<uint32_t>(signal), WireWriter().number(connection).raw(payload).take()});
   server_.loop().post([self = weak_from_this().lock(), connection, frame = std::move(frame)] {
-    if (self->users_.contains(connection)) std::shared_ptr(self->session_)->send(frame);  // a copy: this may end it
+    if (!self->users_.contains(connection)) return;
+    if (frame->type == static_cast<uint32_t>(Signal::Data)) self->session_->note_bulk_data();
+    std::shared_ptr(self->session_)->send(frame);  // a copy: this may end it
   });
 }
 

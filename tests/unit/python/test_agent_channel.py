@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 
+from theseus_common import step_reports
 from theseus_py import _core
 from theseus_py.agent.peers import channel
 from theseus_py.agent.peers.bodies import Bodies
@@ -54,6 +56,34 @@ async def pair(key: bytes, other_key: bytes | None = None) -> tuple[End, End]:
 
 def run(scenario: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(scenario())  # type: ignore[arg-type]
+
+
+def test_links_and_probes_have_the_highest_mark_only_while_leveller_runs(monkeypatch):
+    name = f"\0leveller-{secrets.token_hex(8)}"  # other tests share this network namespace
+    monkeypatch.setattr(step_reports, "_NAME", name)
+
+    def marks(*writers):
+        sockets = [writer.get_extra_info("socket") for writer in writers]
+        return {each.getsockopt(socket.IPPROTO_IP, socket.IP_TOS) >> 2 for each in sockets}
+
+    async def scenario():
+        a, b = await pair(key_of("job", b"s" * 32))
+        await eventually(lambda: a.channel.connected and b.channel.connected)
+        links = a.channel._links["b"].stream._writer, b.channel._links["a"].stream._writer
+        assert marks(*links) == {0}
+        with socket.socket(socket.AF_UNIX) as leveller:
+            leveller.bind(name)
+            leveller.listen()
+            await eventually(lambda: marks(*links) == {40})
+            assert a.listener.getsockopt(socket.IPPROTO_IP, socket.IP_TOS) >> 2 == 40
+            probe = await b.channel.open_probe("127.0.0.1", "127.0.0.1", a.address.port)
+            assert marks(probe.writer) == {40}
+            probe.writer.close()
+        await eventually(lambda: marks(*links) == {0})
+        for end in (a, b):
+            await end.channel.close()
+
+    run(scenario)
 
 
 def test_frames_arrive_whole_and_in_order() -> None:

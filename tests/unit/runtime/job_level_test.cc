@@ -46,6 +46,21 @@ bool await_level(int level) {
 // The DSCP of the packet that would open a connection now.
 int dscp_of_handshake() { return socket_dscp(Socket::open_tcp(Address::loopback(AF_INET, 1))->fd()); }
 
+TEST(JobLevel, DataHasItsOwnMarkAfterAMarkedHandshake) {
+  const Result<Socket> socket = Socket::open_tcp(Address::loopback(AF_INET, 1));
+  ASSERT_TRUE(socket.ok());
+  set_socket_dscp(socket->fd(), 40);
+  TrafficClass traffic_class;
+  traffic_class.join(socket->fd());
+  traffic_class.set(40);
+  EXPECT_FALSE(traffic_class.was_lowered());
+  traffic_class.join(socket->fd());
+  traffic_class.set(0);
+  EXPECT_EQ(socket_dscp(socket->fd()), 0);
+  traffic_class.set(40);
+  EXPECT_TRUE(traffic_class.was_lowered()) << "what it has sent meanwhile may still wait";
+}
+
 // A process reports its job and its own marks, and takes the levels that the agent sends. Without an agent it has no
 // level.
 TEST(JobLevel, FollowsTheAgent) {
@@ -94,6 +109,8 @@ TEST(JobLevel, FollowsTheAgent) {
     if (!third->send_all(bytes.data(), bytes.size(), Deadline::after(kWaitSeconds)).ok()) break;
   }
   EXPECT_TRUE(await_level(0)) << "garbage ends the connection, and the level with it";
+  listener->close();
+  EXPECT_TRUE(testing::eventually([] { return dscp_of_handshake() == 0; }));
   unsetenv("LEVELLER_JOB");
   reload_settings();
 }

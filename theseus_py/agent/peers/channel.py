@@ -181,8 +181,8 @@ class Channel:
         for listener in listeners:
             address, self._port = listener.getsockname()[:2]
             self._addresses.add(address)
-            tcp.set_dscp([listener], self._dscp)
             self._servers.append(await asyncio.start_server(self._accept, sock=listener, limit=2 * LONGEST_FRAME))
+            tcp.set_dscp([listener], self._dscp)
 
     def listen_also(self, addresses: Iterable[str]) -> None:
         """Listens on more NICs, and tells the other agents, who may then probe them and reconnect over them.
