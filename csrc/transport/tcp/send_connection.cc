@@ -208,7 +208,8 @@ double TcpSendConnection::silent_seconds() {
   tcp_info info{};
   if (!read_tcp_info(socket_.fd(), &info, offsetof(tcp_info, tcpi_pmtu))) return 0;
   const int retries = info.tcpi_rto > 2'000U * kShortRtoMaxMs ? kRetriesWithBackoff : kRetriesOfKeptConnection;
-  if (!traffic_class_.was_lowered() && drops_large_packets(socket_.fd(), info, retries, has_sent_large_ ? small_bytes_ : 0))
+  if (!traffic_class_.was_lowered() &&
+      drops_large_packets(socket_.fd(), info, retries, has_sent_large_ ? small_bytes_ : 0))
     mtu_.warn_of_black_hole(static_cast<int>(info.tcpi_pmtu));
   // Probes take the place of retransmissions while the receiver has no room, or the own link is down.
   const bool unanswered = (info.tcpi_unacked > 0 && info.tcpi_retransmits > 0) || info.tcpi_probes > 1;
