@@ -122,7 +122,9 @@ void FrameSession::note_bulk_data() {
 
 void FrameSession::apply_dscp() {
   const uint8_t dscp = has_bulk_data_ ? dscp_ : std::max(dscp_, control_dscp.load(std::memory_order_relaxed));
-  if (connection_ != nullptr && std::exchange(dscp_of_socket_, dscp) != dscp) set_socket_dscp(connection_->fd(), dscp);
+  if (connection_ == nullptr) return;
+  if (!dscp_of_socket_.has_value()) dscp_of_socket_ = socket_dscp(connection_->fd());
+  if (std::exchange(dscp_of_socket_, dscp) != dscp) set_socket_dscp(connection_->fd(), dscp);
 }
 
 void FrameSession::add_addresses(const std::vector<Address>& addresses) {
@@ -237,6 +239,7 @@ bool FrameSession::rests() const {
 
 void FrameSession::heartbeat(uint32_t type, std::string_view payload) {
   if (state_ == State::Ended) return;
+  if (kept_.empty()) has_bulk_data_ = false;
   apply_dscp();
   const double elapsed = clock_.tick();
   if (rests()) {
@@ -398,7 +401,7 @@ void FrameSession::adopt(AttemptRef attempt) {
   stop_search();
   while (!attempts_.empty()) discard(attempts_.begin());
   proven_ = connection_->remote_address();
-  dscp_of_socket_ = socket_dscp(connection_->fd());
+  dscp_of_socket_.reset();
   apply_dscp();
   was_closed_ = false;
   if (ever_heard_) THESEUS_INFO(kLogBootstrap, "resumed the control connection with %s", connection_->peer().c_str());

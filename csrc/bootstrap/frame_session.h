@@ -96,8 +96,8 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   // While set, a peer on another host counts as gone only after both a clean end and a refusal. A proxy can cause the
   // first, and a firewall the second.
   void set_persistent(bool persistent) { is_persistent_ = persistent; }
-  // For the packets of this end, on this connection and on later ones. They get at least control_dscp, unless the
-  // session has carried bulk data, which must not overtake that of other jobs.
+  // For the packets of this end, on this connection and on later ones. They get at least control_dscp, except while
+  // the session carries bulk data, which must not overtake that of other jobs.
   void set_dscp(uint8_t dscp);
   void note_bulk_data();
   // Further listeners of the peer.
@@ -203,9 +203,9 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   bool reached_ = false;
   bool is_persistent_ = false;
   uint8_t dscp_ = 0;
-  uint8_t dscp_of_socket_ = 0;
-  bool has_bulk_data_ = false;
-  bool was_closed_ = false;  // the lost connection, cleanly
+  std::optional<uint8_t> dscp_of_socket_;
+  bool has_bulk_data_ = false;  // that is not yet acknowledged
+  bool was_closed_ = false;     // the lost connection, cleanly
   bool expects_resumes_ = options_.sets_up;
   const uint64_t begun_ns_ = now_ns();
 

@@ -25,7 +25,7 @@ class TcpRecvConnection final : public RecvConnection {
   bool send_receipt(const Receipt& receipt) override;
   void acknowledge() override;
   void wait_for_data(WaitSet& waits) const override { waits.readable(socket_.fd()); }
-  void set_mark(Mark mark) override { traffic_class_.set(mark.dscp()); }
+  void set_mark(Mark mark) override { traffic_class_.set(mark); }
 
  private:
   bool may_continue(const MessageSink& sink) const { return inside_message() || sink.has_room(); }

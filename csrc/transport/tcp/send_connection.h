@@ -36,7 +36,7 @@ class TcpSendConnection final : public SendConnection {
 
   void limit_undelivered(size_t bytes) override;
   void limit_unsent(size_t bytes) override;
-  void set_mark(Mark mark) override { traffic_class_.set(mark.dscp()); }
+  void set_mark(Mark mark) override { traffic_class_.set(mark); }
 
  private:
   Status failure(int error) const;

@@ -72,7 +72,6 @@ void TrafficClass::leave() {
 
 void TrafficClass::change(uint8_t dscp) {
   dscp_ = dscp;
-  was_lowered_ |= dscp < dscp_of_handshake_;
   if (fd_ >= 0) set_socket_dscp(fd_, dscp);
 }
 

@@ -7,6 +7,8 @@
 #include <cstdint>
 #include <vector>
 
+#include "priority/coflow.h"
+
 namespace theseus {
 
 // A connection as the network sees it. Addresses are those of IPv6, or IPv4 mapped into them.
@@ -31,11 +33,12 @@ class TrafficClass {
   void join(int fd);
   void leave();
   // A system call where it differs from what was set before. The two bits of ECN stay the kernel's.
-  void set(uint8_t dscp) {
-    if (dscp != dscp_) [[unlikely]]
-      change(dscp);
+  void set(Mark mark) {
+    was_lowered_ |= mark.has_priority() && mark.priority < dscp_of_handshake_;
+    if (mark.dscp() != dscp_) [[unlikely]]
+      change(mark.dscp());
   }
-  // Whether packets have had a lower DSCP than the handshake, and so may have starved although that was prompt.
+  // Whether packets have had a priority below the handshake's, and so may have starved although that was prompt.
   bool was_lowered() const { return was_lowered_; }
 
  private:

@@ -365,6 +365,17 @@ TEST_F(AgentClientTest, AnAgentThatTalksNonsenseIsLeft) {
   EXPECT_EQ(AgentClient::instance().contact().address, "10.0.0.1:4000");
 }
 
+TEST(AgentStart, TheAgentIsNoProcessOfLevellersJob) {
+  const std::string file =
+      (std::filesystem::temp_directory_path() / ("theseus-start-" + std::to_string(random_u64()))).string();
+  setenv("LEVELLER_JOB", "llama", 1);
+  const auto pid = start_agent("sh -c 'test -z \"$LEVELLER_JOB\" && touch " + file + "' agent", "job", "host");
+  unsetenv("LEVELLER_JOB");
+  ASSERT_TRUE(pid.ok());
+  EXPECT_TRUE(eventually([&file] { return std::filesystem::remove(file); }));
+  EXPECT_TRUE(eventually([&pid] { return reap_agent_start(pid.value()); }));
+}
+
 TEST(AgentStart, TheCommandGetsItsArgumentsAndLeavesNoChild) {
   const std::string file =
       (std::filesystem::temp_directory_path() / ("theseus-start-" + std::to_string(random_u64()))).string();

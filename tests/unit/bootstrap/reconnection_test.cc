@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "base/env.h"
+#include "base/os/dscp.h"
 #include "bootstrap/control/control_plane.h"
 #include "bootstrap/frame_session.h"
 #include "bootstrap/process_server.h"
@@ -74,6 +75,59 @@ class Reconnection : public ::testing::Test {
   Relay leaf_listener{server().loopback_address()};
   std::unique_ptr<ControlPlane> planes[2];
 };
+
+// The DSCP of this process's connection to a listener; -1 if there is none.
+int dscp_towards(const Address& listener) {
+  for (int fd = 3; fd < 1024; ++fd) {
+    sockaddr_in peer{};
+    socklen_t length = sizeof peer;
+    const bool is_connected = getpeername(fd, reinterpret_cast<sockaddr*>(&peer), &length) == 0;
+    if (is_connected && peer.sin_family != AF_UNIX && ntohs(peer.sin_port) == listener.port()) return socket_dscp(fd);
+  }
+  return -1;
+}
+
+TEST(SessionMarks, FollowTheProcessExceptWhileBulkDataIsUnacknowledged) {
+  const Socket listener = Socket::listen(Address::loopback(AF_INET, 0)).value();
+  const Address address = listener.local_address();
+  std::shared_ptr<FrameSession> session;
+  const auto dscp_after = [&](const auto& action) {
+    int dscp = -1;
+    server().loop().run([&] {
+      action();
+      dscp = dscp_towards(address);
+    });
+    return dscp;
+  };
+  const auto beat_with = [&](uint8_t control) {
+    return dscp_after([&] {
+      server().mark_control_traffic(control);
+      session->heartbeat();
+    });
+  };
+  FrameSession::Options options;
+  options.max_frame_bytes = options.max_kept_bytes = 1024;
+  options.timeout = 600;
+  options.on_frame = [](const Frame&) {};
+  options.on_end = [](FrameSession::End, const std::string&) {};
+  Socket socket = Socket::connect(address, Deadline::after(30)).value();
+  EXPECT_EQ(dscp_after([&] { session = FrameSession::dial(server(), Hello{}, std::move(socket), options); }), 0);
+  EXPECT_EQ(beat_with(40), 40);
+  EXPECT_EQ(beat_with(0), 0);
+  EXPECT_EQ(beat_with(40), 40);
+  EXPECT_EQ(dscp_after([&] { session->note_bulk_data(); }), 0);
+  EXPECT_EQ(beat_with(40), 40) << "nothing is unacknowledged";
+  EXPECT_EQ(dscp_after([&] {
+              session->note_bulk_data();
+              session->send(std::make_shared<const Frame>(Frame{1, "data"}));
+              session->heartbeat();
+            }),
+            0);
+  server().loop().run([&] {
+    server().mark_control_traffic(0);
+    std::exchange(session, nullptr)->close();
+  });
+}
 
 TEST_F(Reconnection, AResetNeedsNoHeartbeatToBeMended) {
   connect("600", false);

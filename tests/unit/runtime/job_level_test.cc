@@ -52,12 +52,12 @@ TEST(JobLevel, DataHasItsOwnMarkAfterAMarkedHandshake) {
   set_socket_dscp(socket->fd(), 40);
   TrafficClass traffic_class;
   traffic_class.join(socket->fd());
-  traffic_class.set(40);
-  EXPECT_FALSE(traffic_class.was_lowered());
-  traffic_class.join(socket->fd());
-  traffic_class.set(0);
+  traffic_class.set(Mark{});
   EXPECT_EQ(socket_dscp(socket->fd()), 0);
-  traffic_class.set(40);
+  traffic_class.set(Mark{.priority = 40});
+  EXPECT_FALSE(traffic_class.was_lowered()) << "a job without a level must still find an MTU black hole";
+  traffic_class.set(Mark{.priority = 0});
+  traffic_class.set(Mark{.priority = 40});
   EXPECT_TRUE(traffic_class.was_lowered()) << "what it has sent meanwhile may still wait";
 }
 
