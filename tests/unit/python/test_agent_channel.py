@@ -58,7 +58,7 @@ def run(scenario: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(scenario())  # type: ignore[arg-type]
 
 
-def test_links_and_probes_have_the_highest_mark_only_while_leveller_runs(monkeypatch):
+def test_links_have_the_highest_mark_only_while_leveller_runs_and_probes_never(monkeypatch):
     name = f"\0leveller-{secrets.token_hex(8)}"  # other tests share this network namespace
     monkeypatch.setattr(step_reports, "_NAME", name)
 
@@ -77,7 +77,7 @@ def test_links_and_probes_have_the_highest_mark_only_while_leveller_runs(monkeyp
             await eventually(lambda: marks(*links) == {40})
             assert a.listener.getsockopt(socket.IPPROTO_IP, socket.IP_TOS) >> 2 == 40
             probe = await b.channel.open_probe("127.0.0.1", "127.0.0.1", a.address.port)
-            assert marks(probe.writer) == {40}
+            assert marks(probe.writer) == {0}
             probe.writer.close()
         await eventually(lambda: marks(*links) == {0})
         for end in (a, b):

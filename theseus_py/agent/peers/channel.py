@@ -323,6 +323,8 @@ class Channel:
         try:
             handshake = self._handshake(reader, writer)
             await handshake.connect(b"probe", self._host.encode())
+            # The handshake shows that the path works. The bulk of a probe must not delay the job that is first.
+            tcp.set_dscp([writer.get_extra_info("socket")], 0)
             return ProbeEnd(reader, writer, handshake.key(_PROBE_KEY))
         except BaseException as error:
             writer.transport.abort()
@@ -380,7 +382,7 @@ class Channel:
             self._drop(link)
 
     async def _follow_leveller(self) -> None:
-        """Marks all connections while jobs have levels. A starved link or probe would look like a dead NIC."""
+        """Marks links and handshakes while jobs have levels. Starved ones would look like a dead NIC."""
         while True:
             if (dscp := _HIGHEST_DSCP if is_leveller_running() else 0) != self._dscp:
                 self._dscp = dscp
