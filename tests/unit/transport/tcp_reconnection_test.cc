@@ -82,6 +82,9 @@ TEST_P(TcpReconnection, ARankThatLeavesFirstDeliversItsLastMessage) {
 TEST_P(TcpReconnection, ReplacesConnectionsThatAFirewallHasForgotten) {
   stream.total = 50;
   run_until([&] { return stream.done(); });
+  // The stream does not wait for the spare connection on the other rail, which the watch thread accepts.
+  for (int rail = 0; rail < GetParam(); ++rail)
+    run_until([&] { return world.for_each_end(rail, false, [](int) { return true; }) > 0; });
   for (int rail = 0; rail < GetParam(); ++rail) ASSERT_GT(world.forget_connections(rail), 0);
   stream.total = 100;
   run_until([&] { return stream.done(); });
