@@ -143,6 +143,11 @@ class Training(Cluster):
         """Returns by rank the names and grids of the communication kernels so far."""
         return [file.read_text().split("\n")[:-1] for file in sorted(self.folder.glob("host*/launches*"))]
 
+    def kernel_counts(self) -> tuple[int, int]:
+        """Returns how many communication kernels all ranks have launched so far: Theseus's, and in all."""
+        launches = [each for of_rank in self.launches() for each in of_rank]
+        return sum(each.startswith("theseus ") for each in launches), len(launches)
+
     def report(self) -> Summary | None:
         """Returns what `theseus report` would say now; None without a record."""
         for folder in sorted(self.folder.glob("host*/records")):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from benchmarks.rigs.cluster import OVER_PLUGIN, WATCHED
+from benchmarks.rigs.cluster import OVER_PLUGIN, THESEUS, WATCHED
 from benchmarks.rigs.steps import Program
 from benchmarks.rigs.training import THESEUS_RUN, Training
 from benchmarks.scoreboard.judge import Fault
@@ -14,7 +14,16 @@ WARM_UP = 3  # steps in which connections are made, and DDP rebuilds its buckets
 RECOVERY = 4  # healthy steps between two faults of one job
 LONGEST_RECOVERY = 10  # the same, while the load has not gone back to the NIC
 # What stands before torchrun.
-STACKS = {"nccl": [], "theseus": THESEUS_RUN, "plugin": OVER_PLUGIN, "watch": WATCHED}
+STACKS = {
+    "nccl": [],
+    "theseus": THESEUS_RUN,
+    "plugin": OVER_PLUGIN,
+    "watch": WATCHED,
+    "tune": [*THESEUS, "run", "--tune", "--"],
+    "kernels": ["env", "THESEUS_DEVICE=cuda", *THESEUS_RUN],
+}
+# The stacks in which our kernels may run. They add in another order than NCCL's, and load the NICs differently.
+OWN_KERNELS = ("tune", "kernels")
 NETWORKS = ("tcp", "verbs", "wrapped")
 LAYOUTS = {"2x2": (2, 2), "2x4": (2, 4), "4x2": (4, 2)}  # hosts, and the GPUs of each
 

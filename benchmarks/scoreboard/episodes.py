@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks.rigs.steps import Program, Step
 from benchmarks.rigs.training import Training, script_of
-from benchmarks.scoreboard.board import COLUMNS, ROWS, STACKS, Setup
+from benchmarks.scoreboard.board import COLUMNS, OWN_KERNELS, ROWS, STACKS, Setup
 from benchmarks.scoreboard.judge import Fault, healed_share, steps_until_back, steps_until_relieved
 from benchmarks.scoreboard.measure import (
     HOST,
@@ -56,6 +56,7 @@ class Course:
     shares: of each NIC while all were healthy, when a step took `seconds` and all NICs carried `step_bytes`
     nic: the one with the faults
     saturated: the share of the time in which no core was idle
+    own_kernels: the share of the communication kernels that were Theseus's
     """
 
     steps: list[Step]
@@ -65,6 +66,7 @@ class Course:
     nic: int = 0
     episodes: dict[str, Episode] = field(default_factory=dict)
     saturated: float = 0.0
+    own_kernels: float = 0.0
 
 
 class Driver:
@@ -93,13 +95,20 @@ class Driver:
         step_bytes = sum(bytes_since(self._job, old)) / steps
         return Course(self._job.steps(self._program), shares_since(self._job, old), self._last_seconds(), step_bytes)
 
-    def through(self, faults: Sequence[str], nccl: Course) -> Course:
-        """Ends early if the load does not come back, which would hide the next fault. Raises JobError."""
+    def through(self, faults: Sequence[str], nccl: Course | None) -> Course:
+        """Ends early if the load does not come back, which would hide the next fault. Raises JobError.
+
+        The NICs' healthy shares are those of `nccl`, or without it the job's own.
+        """
+        before = self._job.kernel_counts()
         course = self.healthy(_HEALTHY_STEPS)
-        course.nic = used_nic(nccl.shares)
+        shares = (nccl or course).shares
+        course.nic = used_nic(shares)
         for column in faults:
             if self.is_sound:
-                course.episodes[column] = self._episode(column, course.nic, nccl.shares)
+                course.episodes[column] = self._episode(column, course.nic, shares)
+        own, launched = (now - then for now, then in zip(self._job.kernel_counts(), before, strict=True))
+        course.own_kernels = own / max(launched, 1)
         return replace(course, steps=self._job.steps(self._program), saturated=self._load.share())
 
     def _episode(self, column: str, nic: int, healthy: Sequence[float]) -> Episode:
@@ -146,15 +155,15 @@ def on_nccl(steps: Mapping[str, int], setup: Setup, log: Path) -> Iterator[tuple
 
 
 def under_faults(
-    rows: Mapping[str, Course], faults: Sequence[str], setup: Setup, patience: float, log: Path
+    rows: Mapping[str, Course], faults: Sequence[str], stack: str, setup: Setup, patience: float, log: Path
 ) -> Iterator[tuple[str, Course]]:
     """Yields the course of each row under Theseus. `rows` has those on NCCL alone. Raises JobError."""
     left = dict(rows)
     while left:
-        with _job_of(list(left), "theseus", setup, log) as (job, programs):
+        with _job_of(list(left), stack, setup, log) as (job, programs):
             for program in programs:
-                driver = Driver(job, program, patience)
-                yield program.name, driver.through(faults, left.pop(program.name))
+                driver, nccl = Driver(job, program, patience), left.pop(program.name)
+                yield program.name, driver.through(faults, None if stack in OWN_KERNELS else nccl)
                 if not driver.is_sound:
                     break
                 job.stop(program)

@@ -17,9 +17,9 @@ from statistics import median
 from benchmarks.harness import Result, describe, finish, in_words, parser, table
 from benchmarks.rigs.steps import differences
 from benchmarks.rigs.training import lacking
-from benchmarks.scoreboard.board import COLUMNS, LAYOUTS, NETWORKS, ROWS, Setup
+from benchmarks.scoreboard.board import COLUMNS, LAYOUTS, NETWORKS, OWN_KERNELS, ROWS, Setup
 from benchmarks.scoreboard.episodes import FAULTS, RATE, Course, on_nccl, under_faults
-from benchmarks.scoreboard.jobs import Store, parse_with_store
+from benchmarks.scoreboard.jobs import Store, add_stack, parse_with_store
 from benchmarks.scoreboard.judge import (
     HEALED_STEPS,
     MOST_SATURATED,
@@ -31,11 +31,11 @@ from benchmarks.scoreboard.judge import (
 from benchmarks.scoreboard.measure import JobError
 from theseus_py.testbed import TestbedError
 
-OURS, NCCL = "theseus.course", "nccl.course"  # in the store
+NCCL = "nccl.course"  # in the store
 STEPS_OF_FAULT = 11  # as a rule, until the load is back
 SPARE_STEPS = 10  # of NCCL alone, so that a longer run can keep them
 HEADERS = ["", "healed after", "back after", "NCCL's bits", "share on NCCL", "allowed", "share"]
-HEADERS += ["healthy, s", "longest, s", "step, s", "limit"]
+HEADERS += ["healthy, s", "longest, s", "step, s", "limit", "our kernels"]
 SUMMARY_HEADERS = ["", "programs that pass", "their steps until healed: median; most", "until back"]
 
 
@@ -68,18 +68,21 @@ def _left_early(ours: Course, nccl: Course) -> bool:
     return padded * ours.shares[ours.nic] < RELIEVED * nccl.shares[ours.nic]
 
 
-def verdict_of(column: str, ours: Course | None, nccl: Course | None) -> Verdict | None:
-    """Returns None if a measurement is missing."""
+def verdict_of(column: str, ours: Course | None, nccl: Course | None, tolerance: float = 0) -> Verdict | None:
+    """Returns None if a measurement is missing.
+
+    A `tolerance` of the values is for a job on our kernels, whose healthy shares need not be NCCL's either.
+    """
     if not ours or not nccl or column not in ours.episodes or len(nccl.steps) < len(ours.steps):
         return None
-    episode, healthy = ours.episodes[column], nccl.shares[ours.nic]
+    episode, healthy = ours.episodes[column], (ours if tolerance else nccl).shares[ours.nic]
     limit = healed_share(COLUMNS[column].fault, len(nccl.shares), healthy)
     healed, back = steps_until_relieved(episode.under.shares, limit), steps_until_back(episode.after.shares, healthy)
-    same_bits = not differences(ours.steps, nccl.steps, tolerance=0)
+    same_bits = not differences(ours.steps, nccl.steps, tolerance)
     shares, times = episode.under.shares, episode.under.times
     words = [
         *((episode.failure or "NEVER") if steps is None else f"{steps} steps" for steps in (healed, back)),
-        "same" if same_bits else "OTHER",
+        "OTHER" if not same_bits else "close" if tolerance else "same",
         f"{healthy:.1%}",
         f"{limit:.1%}",
         f"{median(shares[-HEALED_STEPS:]):.1%}" if shares else "-",
@@ -87,8 +90,18 @@ def verdict_of(column: str, ours: Course | None, nccl: Course | None) -> Verdict
         f"{max(times):.2f}" if times else "-",
         f"{median(times[-HEALED_STEPS:]):.2f}" if times else "-",
         "CPU" if ours.saturated > MOST_SATURATED else "",
+        f"{ours.own_kernels:.0%}",
     ]
-    return Verdict(healed, back, same_bits, _left_early(ours, nccl), words)
+    return Verdict(healed, back, same_bits, not tolerance and _left_early(ours, nccl), words)
+
+
+def _key_of(stack: str) -> str:
+    return f"{stack}.course"
+
+
+def _stored_verdict(store: Store, stack: str, row: str, column: str) -> Verdict | None:
+    ours, nccl = (store.load(row, what, Course) for what in (_key_of(stack), NCCL))
+    return verdict_of(column, ours, nccl, ROWS[row].program.tolerance if stack in OWN_KERNELS else 0)
 
 
 def tell(name: str, course: Course) -> None:
@@ -102,21 +115,20 @@ def tell(name: str, course: Course) -> None:
         print(f"  {column}: {under}; then {after} {episode.failure}", file=sys.stderr)
 
 
-def _is_open(ours: Course | None, nccl: Course | None, columns: list[str]) -> bool:
+def _is_open(store: Store, stack: str, row: str, columns: list[str]) -> bool:
     """A course with a failure is kept, so that a second try cannot hide it."""
-    if not ours or not nccl:
+    if not (ours := store.load(row, _key_of(stack), Course)):
         return True
-    verdicts = (verdict_of(column, ours, nccl) for column in ours.episodes)
+    verdicts = (_stored_verdict(store, stack, row, column) for column in ours.episodes)
     return all(each and each.passes for each in verdicts) and not set(columns) <= set(ours.episodes)
 
 
 def measure_ours(store: Store, given: argparse.Namespace, log: Path) -> None:
     """Measures the rows of which the store lacks a chosen fault."""
-    known = {row: store.load(row, OURS, Course) for row in given.rows}
-    missing = [row for row, ours in known.items() if _is_open(ours, store.load(row, NCCL, Course), given.columns)]
+    missing = [row for row in given.rows if _is_open(store, given.stack, row, given.columns)]
     rows = {row: nccl for row in missing if (nccl := store.load(row, NCCL, Course))}
-    for row, course in under_faults(rows, given.columns, store.setup, given.patience, log):
-        store.save(row, OURS, course)
+    for row, course in under_faults(rows, given.columns, given.stack, store.setup, given.patience, log):
+        store.save(row, _key_of(given.stack), course)
         tell(f"{log.stem}, {row}", course)
 
 
@@ -124,7 +136,7 @@ def measure_nccl(store: Store, given: argparse.Namespace, log: Path) -> None:
     """Measures the rows that the store lacks, or has with fewer steps than Theseus has made."""
     needed = {}
     for row in given.rows:
-        ours, nccl = (store.load(row, what, Course) for what in (OURS, NCCL))
+        ours, nccl = (store.load(row, what, Course) for what in (_key_of(given.stack), NCCL))
         if not nccl or (ours and len(ours.steps) > len(nccl.steps)):
             needed[row] = SPARE_STEPS + (len(ours.steps) if ours else STEPS_OF_FAULT * len(given.columns))
     for row, course in on_nccl(needed, store.setup, log):
@@ -137,15 +149,16 @@ def lines_of(cells: Mapping[str, Verdict | None]) -> list[list[str]]:
     return [[name, *(cell.words if cell else blank)] for name, cell in cells.items()]
 
 
-def results_of(cells: Mapping[str, Verdict | None]) -> list[Result]:
+def results_of(cells: Mapping[str, Verdict | None], stack: str) -> list[Result]:
     """Counts the cells that fail, for each way to fail."""
+    values = "other losses or gradient norms" if stack in OWN_KERNELS else "other bits"
     judged = [cell for cell in cells.values() if cell]
     counts = {
         "not measured": len(cells) - len(judged),
         "not healed": sum(not cell.healed for cell in judged),
         "the load had moved while healthy": sum(cell.left_early for cell in judged),
         "not back": sum(not cell.back for cell in judged),
-        "other bits than a healthy job on NCCL": sum(not cell.same_bits for cell in judged),
+        f"{values} than a healthy job on NCCL": sum(not cell.same_bits for cell in judged),
     }
     return [Result(f"{name}, of {len(cells)}", count, 0, "cells") for name, count in counts.items()]
 
@@ -163,15 +176,12 @@ def show(stores: list[Store], given: argparse.Namespace, machine: dict[str, obje
     summary = []
     for store, column in product(stores, given.columns):
         name = f"{store.setup.layout} {store.setup.network}, {column}"
-        group = {
-            f"{name}, {row}": verdict_of(column, store.load(row, OURS, Course), store.load(row, NCCL, Course))
-            for row in given.rows
-        }
+        group = {f"{name}, {row}": _stored_verdict(store, given.stack, row, column) for row in given.rows}
         cells |= group
         summary.append([name, *summary_of(list(group.values()))])
-    lines, results = lines_of(cells), results_of(cells)
+    lines, results = lines_of(cells), results_of(cells, given.stack)
     print(table(HEADERS, lines), table(SUMMARY_HEADERS, summary), sep="\n")
-    for name, what in (("Theseus", OURS), ("NCCL alone", NCCL)):
+    for name, what in (("Theseus", _key_of(given.stack)), ("NCCL alone", NCCL)):
         minutes = sum(store.minutes(given.rows, [what]) for store in stores)
         results.append(Result(f"time to measure {name}", minutes, None, "minutes"))
     status = finish(given, machine, results, scoreboard=[HEADERS, *lines], healed=[SUMMARY_HEADERS, *summary])
@@ -185,6 +195,8 @@ def _arguments() -> argparse.Namespace:
     made.add_argument("--columns", nargs="+", choices=FAULTS, help="all if not given; with --quick, tenth")
     made.add_argument("--layouts", nargs="+", choices=LAYOUTS, help="2x4 and 4x2 if not given; with --quick, 2x2")
     made.add_argument("--networks", nargs="+", choices=NETWORKS, help="tcp and verbs if not given; with --quick, tcp")
+    add_stack(made, "--tune", "tune", "run under theseus run --tune")
+    add_stack(made, "--kernels", "kernels", "run on our kernels alone, with THESEUS_DEVICE=cuda")
     made.add_argument("--only-baselines", action="store_true", help="measure NCCL alone, which needs no idle machine")
     given = parse_with_store(made, keep="baselines", patience=60)
     for name, quick, usual in (
@@ -207,12 +219,11 @@ def main() -> int:
     print(f"{in_words(machine)}; emulated GPUs, and emulated NICs of {RATE / 1e6:g} Mbit/s", flush=True)
     setups = [Setup(*each) for each in product(given.layouts, given.networks)]
     # All at once, or a run that is continued would mix in the results of an older one.
-    dropped = {"none": [OURS, NCCL], "baselines": [OURS], "all": []}[given.keep]
-    if given.only_baselines and OURS in dropped:
-        dropped.remove(OURS)
+    ours = [] if given.only_baselines else [_key_of(given.stack)]
+    dropped = {"none": [*ours, NCCL], "baselines": ours, "all": []}[given.keep]
     for setup, row, what in product(setups, given.rows, dropped):
         Store(given.folder, setup).file(row, what).unlink(missing_ok=True)
-    passes = [("nccl", measure_nccl), ("theseus", measure_ours), ("nccl", measure_nccl)]
+    passes = [("nccl", measure_nccl), (given.stack, measure_ours), ("nccl", measure_nccl)]
     for setup, (stack, measure) in product(setups, passes[:1] if given.only_baselines else passes):
         log = given.folder / f"{stack}.{setup.layout}.{setup.network}.log"
         try:

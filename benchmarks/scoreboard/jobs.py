@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import median
 from typing import TypeVar
@@ -23,7 +23,7 @@ from benchmarks.harness import Result, describe, finish, in_words, parser, table
 from benchmarks.rigs.machine import ROOT
 from benchmarks.rigs.steps import Step
 from benchmarks.rigs.training import lacking, references
-from benchmarks.scoreboard.board import COLUMNS, LAYOUTS, LONGEST_RECOVERY, NETWORKS, NIC_RATE, ROWS, Setup
+from benchmarks.scoreboard.board import COLUMNS, LAYOUTS, LONGEST_RECOVERY, NETWORKS, NIC_RATE, OWN_KERNELS, ROWS, Setup
 from benchmarks.scoreboard.judge import Cell, Phase, communication_share, judge
 from benchmarks.scoreboard.measure import JobError, bits_of_nccl, measure
 from theseus_py.testbed import TestbedError
@@ -114,7 +114,8 @@ def cell_of(store: Store, stack: str, row: str, column: str) -> Cell | None:
     bits = store.load(row, "bits", list[Step]) or []
     if column != "healthy" and len(bits) < len(ours.steps + ours.later):
         return None
-    return judge(COLUMNS[column].fault, ours, nccl, healthy, reference, ROWS[row].program.tolerance, bits)
+    cell = judge(COLUMNS[column].fault, ours, nccl, healthy, reference, ROWS[row].program.tolerance, bits)
+    return replace(cell, unlike_nccl=[], other_bits=None) if stack in OWN_KERNELS else cell
 
 
 def words_of(cell: Cell | None) -> list[str]:
@@ -131,7 +132,7 @@ def words_of(cell: Cell | None) -> list[str]:
         ),
         "-" if not cell.needs_healing else "not healed" if cell.slow_steps is None else f"{cell.slow_steps} steps",
         "-" if not cell.has_moved else "not back" if cell.steps_away is None else f"{cell.steps_away} steps",
-        "OTHER" if cell.other_bits else "same" if cell.has_steps else "-",
+        "OTHER" if cell.other_bits else "same" if cell.has_steps and cell.other_bits is not None else "-",
         f"{cell.added_memory / 2**20:.0f}",
         "CPU" if cell.cpu_limited else "",
         "; ".join(cell.untruths) or "is true",
@@ -198,6 +199,11 @@ def show(store: Store, given: argparse.Namespace, machine: dict[str, object]) ->
     return status if len(details) == len(cells) else 2
 
 
+def add_stack(made: argparse.ArgumentParser, option: str, stack: str, meaning: str) -> None:
+    """Adds an option that puts one of STACKS in the place of plain `theseus run`."""
+    made.add_argument(option, dest="stack", action="store_const", const=stack, default="theseus", help=meaning)
+
+
 def parse_with_store(made: argparse.ArgumentParser, keep: str, patience: float) -> argparse.Namespace:
     """Adds the options of a run that can be continued, with these defaults, and parses the command line."""
     made.add_argument("--folder", type=Path, default=ROOT / "build" / "scoreboard", help="for measurements and logs")
@@ -221,15 +227,10 @@ def main() -> int:
     made = parser(__doc__)
     made.add_argument("--rows", nargs="+", choices=ROWS, help="all if not given; with --quick, ddp")
     made.add_argument("--columns", nargs="+", choices=COLUMNS, help="all if not given; with --quick, healthy")
-    made.add_argument(
-        "--net-plugin",
-        dest="stack",
-        action="store_const",
-        const="plugin",
-        default="theseus",
-        help="run under theseus run --net-plugin",
-    )
-    made.add_argument("--watch", dest="stack", action="store_const", const="watch", help="heal nothing; only report")
+    add_stack(made, "--net-plugin", "plugin", "run under theseus run --net-plugin")
+    add_stack(made, "--watch", "watch", "heal nothing; only report")
+    add_stack(made, "--tune", "tune", "run under theseus run --tune")
+    add_stack(made, "--kernels", "kernels", "run on our kernels alone, with THESEUS_DEVICE=cuda")
     made.add_argument("--network", choices=NETWORKS, default=Setup.network, help="verbs is emulated, with GPUDirect")
     made.add_argument("--layout", choices=LAYOUTS, default=Setup.layout, help="hosts x the GPUs and NICs of each")
     given = parse_with_store(made, keep="none", patience=20)

@@ -122,7 +122,7 @@ class Phase:
 class Cell:
     """Times are None for a job that did not go on. `slow_steps` came before healing; None: it did not heal.
 
-    other_bits: the values that are not exactly those of a healthy job on NCCL alone
+    other_bits: the values that are not exactly those of a healthy job on NCCL alone; None: they need not be
     has_moved: the load has left the NIC; it was back after `steps_away` healthy steps, or never if that is None
     """
 
@@ -139,7 +139,7 @@ class Cell:
     untruths: list[str]
     cpu_limited: bool
     unlike_nccl: list[str]
-    other_bits: list[str]
+    other_bits: list[str] | None
     has_moved: bool
     steps_away: int | None
 

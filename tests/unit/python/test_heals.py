@@ -31,6 +31,9 @@ class ScriptedJob:
     def steps(self, _):
         return NCCL.steps[: len(self.speeds)]
 
+    def kernel_counts(self):
+        return len(self.speeds), 4 * len(self.speeds)
+
     def bytes(self):
         return [[Traffic(each * 2**20, each * 2**20) for each in self.sent]] * 2
 
@@ -71,6 +74,15 @@ def test_every_step_needs_the_bits_of_nccl():
     assert verdict_of("half", course, replace(NCCL, steps=course.steps[:-1])) is None
     course.steps[-1] = replace(course.steps[-1], norm=1 + 2**-23)
     assert not verdict_of("half", course, NCCL).same_bits
+
+
+def test_a_job_on_our_kernels_is_judged_by_its_own_shares_and_within_a_tolerance():
+    course = Driver(ScriptedJob(lambda speeds: 0.75 * speeds[-1]), Program("ddp"), patience=60).through(FAULTS, None)
+    course.steps[-1] = replace(course.steps[-1], norm=1 + 2**-23)
+    assert course.own_kernels == 0.25
+    assert verdict_of("half", course, NCCL, 1e-4).passes and not verdict_of("half", course, NCCL).back
+    course.steps[-1] = replace(course.steps[-1], norm=1.001)
+    assert not verdict_of("half", course, NCCL, 1e-4).passes
 
 
 @pytest.mark.parametrize(("nccl_load", "has_left"), [(0.5, False), (0.875, True)], ids=["padding", "a detour"])
