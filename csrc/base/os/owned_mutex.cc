@@ -9,15 +9,25 @@
 namespace theseus {
 namespace {
 
+long membarrier(int command) { return syscall(SYS_membarrier, command, 0, 0); }
+
 #if defined(__SANITIZE_THREAD__)
 // ThreadSanitizer does not know membarrier, and would take the owner's plain stores for races.
 bool has_membarrier() { return false; }
 #else
 bool has_membarrier() {
-  static const bool registered = syscall(SYS_membarrier, MEMBARRIER_CMD_REGISTER_PRIVATE_EXPEDITED, 0, 0) == 0;
-  return registered;
+  static const long commands = membarrier(MEMBARRIER_CMD_QUERY);
+  return commands > 0 && (commands & MEMBARRIER_CMD_PRIVATE_EXPEDITED) != 0;
 }
 #endif
+
+// In a process with threads, registering waits for an RCU grace period, which takes 10 ms or more. It is therefore left
+// to the first newcomer, and most processes never have one.
+void fence_all_threads() {
+  if (membarrier(MEMBARRIER_CMD_PRIVATE_EXPEDITED) == 0) return;
+  membarrier(MEMBARRIER_CMD_REGISTER_PRIVATE_EXPEDITED);
+  membarrier(MEMBARRIER_CMD_PRIVATE_EXPEDITED);
+}
 
 constexpr int kYields = 100;
 constexpr timespec kNap{0, 100'000};
@@ -36,7 +46,7 @@ void OwnedMutex::lock_shared_way() {
   shared_ = true;
   if (owner == 0) return;
   owner_.store(0, std::memory_order_relaxed);
-  syscall(SYS_membarrier, MEMBARRIER_CMD_PRIVATE_EXPEDITED, 0, 0);
+  fence_all_threads();
   // From here on the owner comes by mutex_; it may still be inside, for as long as a request takes.
   for (int looks = 0; inside_.load(std::memory_order_acquire); ++looks) {
     if (looks < kYields) {

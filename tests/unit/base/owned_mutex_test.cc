@@ -1,6 +1,9 @@
 #include "base/os/owned_mutex.h"
 
 #include <gtest/gtest.h>
+#include <linux/membarrier.h>
+#include <sys/syscall.h>
+#include <unistd.h>
 
 #include <atomic>
 #include <mutex>
@@ -57,6 +60,27 @@ TEST(OwnedMutex, WaitsForTheOwner) {
   EXPECT_TRUE(entered);
   const std::lock_guard lock(mutex);
 }
+
+#if !defined(__SANITIZE_THREAD__)
+bool is_registered() { return syscall(SYS_membarrier, MEMBARRIER_CMD_PRIVATE_EXPEDITED, 0, 0) == 0; }
+
+void exit_with_zero_if_only_a_newcomer_registers() {
+  OwnedMutex mutex;
+  const auto use = [&] { const std::lock_guard lock(mutex); };
+  use();
+  use();
+  if (is_registered()) _exit(1);
+  std::thread(use).join();
+  _exit(is_registered() ? 0 : 2);
+}
+
+// The registration would add an RCU grace period to every program's first call.
+TEST(OwnedMutex, RegistersForMembarrierOnlyWhenASecondThreadLocks) {
+  if (syscall(SYS_membarrier, MEMBARRIER_CMD_QUERY, 0, 0) <= 0) GTEST_SKIP() << "this kernel has no membarrier";
+  GTEST_FLAG_SET(death_test_style, "threadsafe");  // a new process, which no other test has registered
+  EXPECT_EXIT(exit_with_zero_if_only_a_newcomer_registers(), testing::ExitedWithCode(0), "");
+}
+#endif
 
 }  // namespace
 }  // namespace theseus
