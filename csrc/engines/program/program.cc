@@ -1,30 +1,20 @@
 #include "engines/program/program.h"
 
 #include <algorithm>
-#include <map>
 #include <string>
 
 #include "engines/program/early_receives.h"
+#include "engines/program/rail_loads.h"
 
 namespace theseus {
 namespace {
 
 // Of the outgoing connections, in their order.
-std::vector<float> rail_loads(const RankPlan& part) {
-  std::map<std::pair<int, int>, int> messages;  // by peer and rail
-  std::map<int, int> most;                      // by peer
-  for (const ThreadBlock& block : part.thread_blocks) {
-    for (const Instruction& instruction : block.instructions) {
-      if (instruction.send < 0) continue;
-      const Connection& connection = part.connections[static_cast<size_t>(instruction.send)];
-      most[connection.peer] = std::max(most[connection.peer], ++messages[{connection.peer, connection.rail}]);
-    }
-  }
+std::vector<float> send_loads_of(const RankPlan& part) {
+  const std::vector<float> all = rail_loads(part);
   std::vector<float> loads;
-  for (const Connection& connection : part.connections) {
-    if (!connection.outgoing) continue;
-    const int own = messages[{connection.peer, connection.rail}];
-    loads.push_back(own == 0 ? 1 : static_cast<float>(own) / static_cast<float>(most[connection.peer]));
+  for (size_t id = 0; id < all.size(); ++id) {
+    if (part.connections[id].outgoing) loads.push_back(all[id]);
   }
   return loads;
 }
@@ -58,7 +48,7 @@ Result<std::unique_ptr<Program>> Program::bind(const Plan& plan, const RankPlan&
   program->copy_groups_ = order.copy_groups();
   THESEUS_TRY(program->resolve_ports(part, ports));
   if (std::ranges::any_of(program->recv_ports_, &Port::remote)) program->early_ = early_receives(plan, part);
-  if (std::ranges::any_of(program->send_ports_, &Port::remote)) program->send_loads_ = rail_loads(part);
+  if (std::ranges::any_of(program->send_ports_, &Port::remote)) program->send_loads_ = send_loads_of(part);
   program->blocks_.reserve(part.thread_blocks.size());
   program->code_.reserve(part.thread_blocks.size());
   for (size_t tb = 0; tb < part.thread_blocks.size(); ++tb) {

@@ -171,7 +171,7 @@ void Proxy::announce(std::span<const ProxyUse> uses, uint64_t micro_batches, con
         use.end->add_later(messages);
       }
     }
-    use.end->announce(messages);
+    use.end->announce(messages, use.load);
   }
   busy_ = true;
   changed_.notify_all();

@@ -31,6 +31,7 @@ namespace theseus {
 struct ProxyUse {
   ProxyEnd* end;
   uint64_t messages;
+  float load = 1;  // see SendPort::set_load()
 };
 
 class Proxy {

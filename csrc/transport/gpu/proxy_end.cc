@@ -110,6 +110,7 @@ class ProxySender final : public ProxyEnd {
     if (!next_rail_.has_value()) next_rail_ = options_.next_rail != nullptr ? options_.next_rail() : rail;
     tag_.hash = static_cast<uint32_t>(*next_rail_) << kTagBits | (head->tag & kTagMask);
     (*port)->set_tag(tag_);
+    (*port)->set_load(next_load());
     // The last slices of a request may be empty, and then name an address beyond their buffer.
     const Result<bool> taken =
         bytes != head->bytes && bytes > 0 ? send_lent(**port, bytes) : send_slot(**port, bytes, in_lines);
@@ -256,6 +257,27 @@ class ProxyReceiver final : public ProxyEnd {
 };
 
 }  // namespace
+
+// Programs queue calls far ahead, so a load holds from its call's first message on.
+void ProxyEnd::announce(uint64_t messages, float load) {
+  if (std::exchange(announced_load_, load) != load) {
+    const std::lock_guard lock(changes_mutex_);
+    load_changes_.push_back({announced_.load(std::memory_order_relaxed), load});
+    next_load_change_.store(load_changes_.front().message, std::memory_order_relaxed);
+  }
+  announced_.fetch_add(messages, std::memory_order_release);
+}
+
+float ProxyEnd::next_load() {
+  while (moved_ >= next_load_change_.load(std::memory_order_relaxed)) {
+    const std::lock_guard lock(changes_mutex_);
+    load_ = load_changes_.front().load;
+    load_changes_.pop_front();
+    next_load_change_.store(load_changes_.empty() ? UINT64_MAX : load_changes_.front().message,
+                            std::memory_order_relaxed);
+  }
+  return load_;
+}
 
 Result<std::unique_ptr<ProxyEnd>> ProxyEnd::make(ProxyContext& context, const Connection& connection,
                                                  ProxyOptions options, const DeviceRange* on_device) {

@@ -13,8 +13,10 @@
 #include <array>
 #include <atomic>
 #include <cstdint>
+#include <deque>
 #include <functional>
 #include <memory>
+#include <mutex>
 #include <optional>
 
 #include "base/result.h"
@@ -66,8 +68,8 @@ class ProxyEnd {
   // Whether a message lies where the reference word of its slot says, which kernels then have to read.
   bool moves_slots() const { return has_gpu_direct() && options_.next_rail != nullptr; }
   // This many more messages will pass. Without an expected message, the peer's orderly close must not count as a
-  // failure.
-  void announce(uint64_t messages) { announced_.fetch_add(messages, std::memory_order_release); }
+  // failure. `load`: SendPort::set_load() for them. From one thread at a time.
+  void announce(uint64_t messages, float load = 1);
   // Of a sender: this many of the newest messages belong to calls whose urgency is not in force yet.
   void add_later(uint64_t messages) { later_.fetch_add(messages, std::memory_order_relaxed); }
   void remove_later(uint64_t messages) { later_.fetch_sub(messages, std::memory_order_relaxed); }
@@ -97,6 +99,8 @@ class ProxyEnd {
   void publish_slot(uint64_t message, int rail) const;
   device::U64* word() const { return link_.posted + moved_ % kSlots; }
   bool next_is_later() const { return moved_ + later_.load(std::memory_order_relaxed) >= announced_.load(); }
+  // The load that was announced with the next message.
+  float next_load();
 
   ProxyContext& context_;
   const Connection connection_;
@@ -108,10 +112,20 @@ class ProxyEnd {
   uint64_t moved_ = 0;  // messages
 
  private:
+  struct LoadChange {
+    uint64_t message;  // the first that has it
+    float load;
+  };
+
   uint8_t* const pinned_;
   bool tried_registration_ = false;
   std::atomic<uint64_t> announced_{0};
   std::atomic<uint64_t> later_{0};
+  float load_ = 1;            // the proxy's thread's alone
+  float announced_load_ = 1;  // the announcing thread's alone
+  std::mutex changes_mutex_;
+  std::deque<LoadChange> load_changes_;
+  std::atomic<uint64_t> next_load_change_{UINT64_MAX};  // the message of the first; read without the lock
 };
 
 }  // namespace theseus

@@ -13,6 +13,7 @@
 #include "base/ids.h"
 #include "proxy_testing.h"
 #include "tcp_testing.h"
+#include "transport/multirail/send_port.h"
 #include "transport/rail/egress.h"
 #include "transport/rail/flow_counters.h"
 
@@ -33,6 +34,7 @@ class ProxyWorld {
   ProxyWorld(int ranks, int rails, const std::function<void(MultiRailOptions&)>& adjust = {})
       : world_(ranks, rails, kSlotBytes, 8, adjust), failures_(static_cast<size_t>(ranks)) {
     for (int rank = 0; rank < ranks; ++rank) {
+      links_.push_back(world_.links[static_cast<size_t>(rank)].get());
       proxies_.push_back(std::make_unique<Proxy>(emulator(), 0, std::move(world_.links[static_cast<size_t>(rank)]),
                                                  kSlotBytes, [this, rank](const Status& why) {
                                                    failures_[static_cast<size_t>(rank)] = why;
@@ -51,6 +53,8 @@ class ProxyWorld {
   // After stop().
   const Status& failure(int rank) const { return failures_[static_cast<size_t>(rank)]; }
   const TcpWorld& tcp() const { return world_; }
+  // Only while the proxy has nothing to move.
+  MultiRail& links(int rank) { return *links_[static_cast<size_t>(rank)]; }
 
   ProxyEnd* connect(int rank, const Connection& connection, ProxyOptions options = {}) {
     Result<ProxyEnd*> end = (*this)[rank].connect(connection, std::move(options));
@@ -63,6 +67,7 @@ class ProxyWorld {
   TcpWorld world_;
   std::atomic<bool> abort_{false};
   std::vector<Status> failures_;
+  std::vector<MultiRail*> links_;
   std::vector<std::unique_ptr<Proxy>> proxies_;
 };
 
@@ -180,6 +185,21 @@ TEST(Proxy, ACallKeepsItsUrgencyWhileLaterOnesAreQueued) {
     const uint64_t taken = __atomic_load_n(out->link().taken, __ATOMIC_ACQUIRE);
     ASSERT_TRUE(kernel.send("message", 0));
     while (__atomic_load_n(out->link().taken, __ATOMIC_ACQUIRE) == taken) std::this_thread::yield();
+  }
+}
+
+// Failover must not take a slow rail for failed if a healing plan loads it accordingly.
+TEST(Proxy, AMessageHasTheLoadOfItsCallWhileLaterOnesAreQueued) {
+  ProxyWorld world(2, 2, [](MultiRailOptions& options) { options.background = nullptr; });
+  ProxyEnd* const out = world.connect(0, {1, true});
+  const auto& port = static_cast<const RailSendPort&>(*world.links(0).send_port(1, 0, 0).value());
+  for (const float load : {0.25F, 1.0F, 0.5F}) world[0].announce(std::vector<ProxyUse>{{out, 1, load}}, 2);
+  Kernel kernel = world.kernel(*out);
+  for (const float load : {0.25F, 0.25F, 1.0F, 1.0F, 0.5F, 0.5F}) {
+    const uint64_t taken = __atomic_load_n(out->link().taken, __ATOMIC_ACQUIRE);
+    ASSERT_TRUE(kernel.send("message", 0));
+    while (__atomic_load_n(out->link().taken, __ATOMIC_ACQUIRE) == taken) std::this_thread::yield();
+    EXPECT_EQ(port.load(), load);
   }
 }
 

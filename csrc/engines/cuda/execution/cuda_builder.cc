@@ -5,6 +5,7 @@
 
 #include "compiler/codegen/launch_shape.h"
 #include "compiler/sliced.h"
+#include "engines/program/rail_loads.h"
 #include "schedule/places.h"
 
 namespace theseus {
@@ -81,6 +82,7 @@ Result<std::shared_ptr<Part>> CudaBuilder::schedule_part(const ResourceRequest& 
 Result<std::shared_ptr<Part>> CudaBuilder::links_part(const CudaSchedule& schedule, Delta& delta) {
   const size_t per_block = schedule.program.links_per_block();
   const std::vector<uint64_t> messages = messages_of(*schedule.part);
+  const std::vector<float> loads = rail_loads(*schedule.part);
   auto part = std::make_shared<CudaLinks>();
   std::vector<device::Link*> links;
   for (uint32_t slice = 0; slice < schedule.slicing.slices; ++slice) {
@@ -96,7 +98,7 @@ Result<std::shared_ptr<Part>> CudaBuilder::links_part(const CudaSchedule& schedu
         links.push_back(*link);
         if (slice == 0) ++(fresh ? delta.opened : delta.kept);
         if (ProxyEnd* const end = device_.proxy_end(connection))
-          part->proxied.push_back({end, messages[static_cast<size_t>(id)]});
+          part->proxied.push_back({end, messages[static_cast<size_t>(id)], loads[static_cast<size_t>(id)]});
       }
       links.resize(links.size() + per_block - block.links.size());
     }
