@@ -68,7 +68,7 @@ AARCH64_TESTS ?= kernels transport engines
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo demo-gpu demo-papers finetune test test-slow test-scenarios test-all test-torch test-past-bugs real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
+.PHONY: help demo demo-gpu demo-papers finetune test test-slow test-scenarios test-all test-torch test-past-bugs budgets real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -104,6 +104,9 @@ test-torch: $(VENV)/.dev build  ## a short suite on releases of PyTorch, with bo
 
 test-past-bugs: real-nccl  ## put past bugs back into a copy, one at a time, and check that CI's tests find each
 	@$(BIN)/python tests/past_bugs/check.py $(BUGS)
+
+budgets: $(VENV)/.dev build  ## count what the hot paths cost, and rewrite the budgets that tests/counts holds them to
+	@PYTHONPATH=tests:. $(BIN)/python -m counts.budgets
 
 # The CUDA tests that are too large or too slow even for test-all. None of them needs a GPU.
 test-cuda: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## PyTorch's ProcessGroupNCCL and CuPy on our library, gates on the kernels of all ranks, their PTX run
@@ -194,10 +197,10 @@ gtest:
 ccache:
 	@$(call apt_install,/usr/bin/ccache:ccache)
 
-test-services:  ## as root, install Slurm, Prometheus, systemd's tools, Chromium, nft and ss; without them, their tests are skipped
+test-services:  ## as root, install Slurm, Prometheus, systemd's tools, Chromium, nft, ss and valgrind; without them, their tests are skipped
 	@$(call apt_install,/usr/sbin/slurmctld:slurmctld /usr/sbin/slurmd:slurmd /usr/bin/sbatch:slurm-client \
 	  /usr/bin/promtool:prometheus /usr/bin/systemd-analyze:systemd /usr/bin/chromium:chromium \
-	  /usr/bin/chromedriver:chromium-driver /usr/sbin/nft:nftables /usr/bin/ss:iproute2)
+	  /usr/bin/chromedriver:chromium-driver /usr/sbin/nft:nftables /usr/bin/ss:iproute2 /usr/bin/valgrind:valgrind)
 
 tests-build: gtest build
 	@$(BIN)/cmake $(BUILD) >$(BUILD)/configure.log 2>&1 || { cat $(BUILD)/configure.log; exit 1; }

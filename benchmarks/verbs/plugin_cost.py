@@ -17,9 +17,10 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.harness import Result, describe, finish, in_words, parser, table
+from benchmarks.harness.callgrind import READABLE, inclusive_costs
 from benchmarks.rigs import real_nccl
 from benchmarks.verbs.net_harness import VERSIONS, End, Plugin, transfer
-from benchmarks.verbs.verbs_cost import EMULATOR, PROGRAM, inclusive_costs
+from benchmarks.verbs.verbs_cost import EMULATOR, PROGRAM
 from theseus_py.drop_in import NET_PLUGIN, library_path
 
 VERBS = PROGRAM.with_name("verbs") / "libibverbs.so.1"
@@ -28,7 +29,7 @@ DEPTHS = (1, 8)  # messages in flight
 # Callgrind misses the entry of a function that ctypes calls. So it counts all of ffi_call, and the same calls to
 # an empty function are subtracted. It ends a profile at each getsid.
 _DELIVERY = "Hardware::deliver_all("
-_FLAGS = ["--toggle-collect=ffi_call", "--dump-before=getsid", "--compress-strings=no", "--compress-pos=no"]
+_FLAGS = ["--toggle-collect=ffi_call", "--dump-before=getsid", *READABLE]
 
 
 def table_of_nccl(path: str) -> int:

@@ -16,6 +16,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.harness import Result, describe, finish, format_size, in_words, parser, table
+from benchmarks.harness.callgrind import READABLE, inclusive_costs
 
 PROGRAM = Path(__file__).resolve().parents[2] / "build" / "tests" / "test_verbs"
 # Bytes, and whether the buffers are registered.
@@ -29,25 +30,10 @@ _VECTOR_COPIES = {"GLIBC_TUNABLES": "glibc.cpu.x86_rep_movsb_threshold=0x1000000
 EMULATOR = re.compile(r"\(anonymous namespace\)::(post_send|post_recv|poll_cq|req_notify_cq)\(")
 
 
-def inclusive_costs(profile: str) -> dict[tuple[str, str], int]:
-    """Returns the instructions of all calls from one function to another, from a profile without compression."""
-    costs: dict[tuple[str, str], int] = {}
-    caller = callee = ""
-    lines = iter(profile.splitlines())
-    for line in lines:
-        if line.startswith("fn="):
-            caller = line[3:]
-        elif line.startswith("cfn="):
-            callee = line[4:]
-        elif line.startswith("calls="):
-            costs[caller, callee] = costs.get((caller, callee), 0) + int(next(lines).split()[1])
-    return costs
-
-
 def count(suite: str, function: str, size: int, registered: bool, messages: int) -> float:
     """Returns the instructions a message inside one function of the test, without those of the emulator."""
     with tempfile.NamedTemporaryFile("r") as profile:
-        flags = [f"--toggle-collect=theseus::{function}*", "--compress-strings=no", "--compress-pos=no"]
+        flags = [f"--toggle-collect=theseus::{function}*", *READABLE]
         command = ["valgrind", "--tool=callgrind", "--fair-sched=yes", f"--callgrind-out-file={profile.name}", *flags]
         sizes = {"THESEUS_TEST_MESSAGES": str(messages), "THESEUS_TEST_MESSAGE_BYTES": str(size)}
         sizes["THESEUS_TEST_REGISTERED"] = str(int(registered))

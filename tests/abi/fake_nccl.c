@@ -2,7 +2,7 @@
  * call, with the thread's CUDA device where there is a driver, and checks that communicators and windows it is given are
  * those that it made. As the real one it makes communicators when all ranks have come, at the end of a group where one
  * is open, and windows likewise; who waits in vain is STUCK. Collectives fill the receive buffer with kMark, so that a
- * result tells who made it. FAKE_NCCL_FAIL names a function that fails. */
+ * result tells who made it. FAKE_NCCL_FAIL names a function that fails. With -DONLY_COUNTED it writes nothing. */
 #include <dlfcn.h>
 #include <pthread.h>
 #include <stdarg.h>
@@ -23,6 +23,9 @@ typedef struct { int magic, ranks, rank, id, calls; } Comm;
 typedef struct { int magic, rank; void* memory; } Window;
 typedef struct { int ranks, rank, stride; } Team;
 
+#ifdef ONLY_COUNTED /* the file's system calls and allocations would count as the caller's */
+#define note(...) (void)0
+#else
 static void note(const char* format, ...) {
   char line[256];
   va_list arguments;
@@ -34,6 +37,7 @@ static void note(const char* format, ...) {
   fwrite(line, 1, (size_t)length, log);
   fclose(log);
 }
+#endif
 
 /* " device=2", or nothing where there is no driver, or no device. */
 static const char* device_text(void) {

@@ -11,6 +11,7 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -19,11 +20,11 @@ HERE = Path(__file__).resolve().parent
 pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler: install gcc")
 
 
-def compile_fake(folder: Path, version: int = 23007) -> Path:
+def compile_fake(folder: Path, version: int = 23007, more: Sequence[str] = ()) -> Path:
     """Build the fake libnccl.so.2 of some version."""
     folder.mkdir(exist_ok=True)
     library = folder / "libnccl.so.2"
-    flags = ["-O1", "-fPIC", "-shared", "-Wl,-soname,libnccl.so.2", f"-DVERSION={version}"]
+    flags = ["-O1", "-fPIC", "-shared", "-Wl,-soname,libnccl.so.2", f"-DVERSION={version}", *more]
     subprocess.run(["cc", *flags, str(HERE / "fake_nccl.c"), "-pthread", "-ldl", "-o", str(library)], check=True)
     return library
 

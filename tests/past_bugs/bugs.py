@@ -341,4 +341,12 @@ BUGS = (
         "unit/rdma_paths/plugin_test.cc",
         "MessagesArriveExactlyAndSafelyOrFailClearly",
     ),
+    Bug(
+        "a cached call makes a system call",
+        "csrc/runtime/communicator.cc",
+        "THESEUS_TRY(host->begin_call());",
+        "THESEUS_TRY(host->begin_call()); getppid();",
+        "counts/test_budgets.py",
+        "test_a_hot_path_keeps_to_its_budget",
+    ),
 )
