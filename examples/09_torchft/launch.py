@@ -22,6 +22,8 @@ THESEUS = [sys.executable, "-c", "from theseus_py.cli import main; main()"]
 REPLICAS, VICTIM = 4, 2
 SLOW_HOST, SLOW_NIC, FRACTION = 1, 2, 0.1
 STEPS_WITHOUT_VICTIM = 2  # before it is started again, which takes further steps
+# The agents begin their proof of a slow NIC anew when a host leaves or joins, so the kill waits for that proof.
+MOST_STEPS_FOR_PROOF = 150
 LIGHTHOUSE_PORT = 29510
 # torchft's coordinator. It gives a replica up after 3 s without a heartbeat.
 LIGHTHOUSE = f"""
@@ -48,6 +50,10 @@ class Training:
         self._replicas: dict[int, Job] = {}
         self._steps = {REPLICAS: 0, REPLICAS - 1: 0}  # by the number of replicas
         self._last_step = time.monotonic()
+        self._slow_nic = f"NIC {bed.shape.interfaces()[SLOW_NIC]} of host {bed.shape.host_name(SLOW_HOST)} "
+        self._proof_steps_left = MOST_STEPS_FOR_PROOF
+        self._more_steps = options.output / "more_steps"
+        self._more_steps.write_text("")
         self.weights: dict[int, str] = {}
 
     def run(self) -> None:
@@ -69,6 +75,7 @@ class Training:
 
     def _start(self, replica: int) -> None:
         arguments = ["--model", self._options.model, "--steps", str(self._options.steps), "--replica", str(replica)]
+        arguments += ["--more-steps", str(self._more_steps)]
         self._replicas[replica] = self._bed.launch(
             [sys.executable, str(SCRIPT), *arguments],
             hosts=[replica],
@@ -81,6 +88,8 @@ class Training:
             print(line, file=log)
         if line.startswith("theseus:"):
             print(f"  {line}", flush=True)
+            if self._slow_nic in line:
+                self._proof_steps_left = 0
         elif line.startswith("weights "):
             self.weights[replica] = line.split()[1]
         elif replica == 0 and (step := re.fullmatch(r"step \d+ replicas (\d+) loss \S+", line)):
@@ -92,6 +101,11 @@ class Training:
         full, third = self._steps[REPLICAS], self._options.steps // 3
         if replicas < REPLICAS and full < 2 * third:
             return  # the last replica is still starting
+        if full + 1 == 2 * third and self._proof_steps_left:
+            self._proof_steps_left -= 1
+            with self._more_steps.open("a") as file:  # a third of the steps before any replica can end
+                print(file=file)
+            return
         self._steps[replicas] += 1
         if (replicas, self._steps[replicas]) == (REPLICAS, third):
             self._bed.cap(SLOW_HOST, SLOW_NIC, FRACTION)
@@ -126,7 +140,7 @@ def main() -> int:
     """Parse the options, run the job, and check its weights and its record."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--model", default="distilbert/distilgpt2", help="a GPT-2 on the Hugging Face Hub, or a folder")
-    parser.add_argument("--steps", type=int, default=36, help="of all replicas; a fault comes after each third")
+    parser.add_argument("--steps", type=int, default=36, help="of all replicas, at least; a fault follows each third")
     parser.add_argument("--rate", default="200mbit", help="of each of a host's four NICs")
     parser.add_argument("--output", type=Path, default=Path("build/torchft"), help="for the logs and the report")
     options = parser.parse_args()

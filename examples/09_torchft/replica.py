@@ -9,6 +9,7 @@ import argparse
 import hashlib
 import os
 from datetime import timedelta
+from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
 
@@ -24,6 +25,7 @@ parser.add_argument("--model", default="distilbert/distilgpt2", help="a name on 
 parser.add_argument("--replica", type=int, required=True)
 parser.add_argument("--replicas", type=int, default=4)
 parser.add_argument("--steps", type=int, default=36, help="only those count in which all replicas take part")
+parser.add_argument("--more-steps", type=Path, help="a file that gets a line for each step to add, while the job runs")
 parser.add_argument("--length", type=int, default=32, help="tokens in a sample")
 options = parser.parse_args()
 TIMEOUT = timedelta(seconds=120)
@@ -49,6 +51,11 @@ def load_state_dict(state: dict[str, Any]) -> None:
     progress.update(state["progress"])
 
 
+def last_step() -> int:
+    """Return the number of steps to make with all replicas."""
+    return int(options.steps) + (len(options.more_steps.read_text().splitlines()) if options.more_steps else 0)
+
+
 address = os.environ["MASTER_ADDR"]
 distributed: Any = torch.distributed  # whose stubs do not export the store
 store = distributed.TCPStore(address, int(os.environ["MASTER_PORT"]), is_master=True, wait_for_workers=False)
@@ -65,7 +72,7 @@ manager = torchft.Manager(
     checkpoint_transport=PGTransport(group, TIMEOUT, torch.device("cpu")),
 )
 
-while progress["full steps"] < options.steps:
+while progress["full steps"] < last_step():
     manager.start_quorum()
     optimizer.zero_grad()
     batch = samples[(manager.current_step() * options.replicas + options.replica) % len(samples)][None]
