@@ -10,7 +10,6 @@
 #include <numeric>
 #include <optional>
 #include <set>
-#include <sstream>
 #include <utility>
 
 namespace theseus {
@@ -173,8 +172,11 @@ std::optional<Found> find_name(const std::string& name, const SettingsFileValues
 // The setting's own name, then its aliases.
 std::vector<std::string> names_of(const Row& row) {
   std::vector<std::string> names{row.name};
-  std::istringstream aliases(row.aliases);
-  for (std::string alias; aliases >> alias;) names.push_back(alias);
+  for (std::string_view rest = row.aliases; !rest.empty();) {
+    const std::string_view alias = rest.substr(0, rest.find(' '));
+    if (!alias.empty()) names.emplace_back(alias);
+    rest.remove_prefix(std::min(rest.size(), alias.size() + 1));
+  }
   return names;
 }
 
