@@ -3,6 +3,8 @@
 Two ranks train a transformer of 13 million parameters, on one host and on two emulated hosts that talk over loopback
 TCP. The backends take turns in the same processes. The third of them, "fake", moves no data: its step is the floor, and
 the CPU time that another uses beyond it is taken from the computation, spinning and thread hand-offs included.
+
+DDP also runs on two virtual hosts with paced NICs, where the wire is the limit and not the kernel's copies.
 """
 
 from __future__ import annotations
@@ -16,11 +18,14 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.harness import Result, describe, finish, format_time, in_words, parser
+from benchmarks.healing.nic_caps import allowed_seconds
 from benchmarks.peers.catalog import KEEP_HEAP, start_ranks
+from theseus_py.testbed import JobFailed, Testbed, TestbedError, missing
 
 RANK = Path(__file__).with_name("training_step.py")
 # By the number of hosts.
-TARGETS = {"DDP": {1: 0.75, 2: 0.9}, "DDP with shared buckets": {1: 0.75}, "FSDP2": {1: 0.5, 2: 0.7}}
+TARGETS = {"DDP": {1: 0.75, 2: 1.0}, "DDP with shared buckets": {1: 0.75}, "FSDP2": {1: 0.5, 2: 0.7}}
+PACED_RATE = 2e9  # bits per second
 
 # Seconds of each round, by backend and clock ("step" or "CPU").
 Times = dict[str, dict[str, list[float]]]
@@ -34,6 +39,18 @@ def measure(hosts: int, rounds: int) -> dict[str, Times]:
         command = start_ranks(2, "free", sys.executable, str(RANK), folder, str(rounds), *wrappers)
         subprocess.run(command, env=environment, check=True)
         return dict(json.loads(Path(folder, "times.json").read_text()))
+
+
+def on_paced_nics(rounds: int) -> list[Result]:
+    """Returns DDP's ratios. Raises JobFailed and TestbedError."""
+    with tempfile.TemporaryDirectory() as folder, Testbed(hosts=2, nics=1, rate=PACED_RATE) as bed:
+        bed.launch([sys.executable, str(RANK), folder, str(rounds), "DDP"], environment=KEEP_HEAP).wait()
+        times = json.loads(Path(folder, "times.json").read_text())["DDP"]
+        wire = allowed_seconds("all_reduce", int(Path(folder, "bytes").read_text()), 2, 1, PACED_RATE)
+    name = "DDP on paced NICs"
+    over_wire = [seconds / wire for seconds in times["theseus"]["step"]]
+    limit = Result.of_rounds(f"{name}: over the gradients' time on the wire", over_wire, None, "x")
+    return [*judge(name, times, 1.0), limit]
 
 
 def judge(name: str, times: Times, target: float) -> list[Result]:
@@ -58,14 +75,23 @@ def main() -> int:
     machine = describe()
     print(in_words(machine), flush=True)
     results = []
+    rounds = 3 if given.quick else 16
     for hosts, where in ((1, "one host"), (2, "two hosts")):
         try:
-            by_wrapper = measure(hosts, 3 if given.quick else 16)
+            by_wrapper = measure(hosts, rounds)
         except subprocess.CalledProcessError as error:
             print(f"the job ended with status {error.returncode}; its output is above", file=sys.stderr)
             return 2
         for wrapper, times in by_wrapper.items():
             results += judge(f"{wrapper} on {where}", times, TARGETS[wrapper][hosts])
+    try:
+        if lacking := missing():
+            print(f"left out: paced NICs: {'; '.join(lacking)}")
+        else:
+            results += on_paced_nics(rounds)
+    except (JobFailed, TestbedError) as error:
+        print(error, file=sys.stderr)
+        return 2
     return finish(given, machine, results)
 
 

@@ -22,12 +22,17 @@ BACKENDS = ("theseus", "gloo", "fake")
 WARM_UP_ROUNDS = 3  # DDP rebuilds its buckets in the second
 
 
+def new_model() -> nn.Sequential:
+    """Returns the same weights each time."""
+    torch.manual_seed(0)
+    return nn.Sequential(*(nn.TransformerEncoderLayer(WIDTH, 8, dropout=0.0) for _ in range(LAYERS)))
+
+
 class Training:
     """One model under one wrapper and backend."""
 
     def __init__(self, wrapper: str, group: dist.ProcessGroup) -> None:
-        torch.manual_seed(0)
-        layers = nn.Sequential(*(nn.TransformerEncoderLayer(WIDTH, 8, dropout=0.0) for _ in range(LAYERS)))
+        layers = new_model()
         self._model: nn.Module = layers
         if wrapper == "FSDP2":
             mesh = DeviceMesh.from_group(group, "cpu")
@@ -69,14 +74,15 @@ def compare(wrapper: str, groups: dict[str, dist.ProcessGroup], rounds: int) -> 
 
 
 def main() -> None:
-    """Rank 0 writes the times."""
-    folder, rank = Path(sys.argv[1]), int(os.environ["THESEUS_BENCH_RANK"])
+    """Rank 0 writes the times, and the size of the gradients."""
+    folder, rank = Path(sys.argv[1]), int(os.environ.get("THESEUS_BENCH_RANK") or os.environ["RANK"])
     torch.set_num_threads(1)
     dist.init_process_group("theseus", init_method=f"file://{folder / 'store'}", rank=rank, world_size=2)
     groups = {name: dist.new_group(backend=name) for name in BACKENDS}
     times = {wrapper: compare(wrapper, groups, int(sys.argv[2])) for wrapper in sys.argv[3:]}
     if rank == 0:
         (folder / "times.json").write_text(json.dumps(times))
+        (folder / "bytes").write_text(str(sum(each.nbytes for each in new_model().parameters())))
     dist.destroy_process_group()
 
 
