@@ -101,6 +101,8 @@ class Driver:
         The NICs' healthy shares are those of `nccl`, or without it the job's own.
         """
         before = self._job.kernel_counts()
+        if nccl is None:
+            self._outlast_earlier_fault()
         course = self.healthy(_HEALTHY_STEPS)
         shares = (nccl or course).shares
         course.nic = used_nic(shares)
@@ -110,6 +112,13 @@ class Driver:
         own, launched = (now - then for now, then in zip(self._job.kernel_counts(), before, strict=True))
         course.own_kernels = own / max(launched, 1)
         return replace(course, steps=self._job.steps(self._program), saturated=self._load.share())
+
+    def _outlast_earlier_fault(self) -> None:
+        """A new communicator avoids a NIC that the job still takes for slow, so its shares would not be healthy ones."""
+        for _ in range(LONGEST_RETURN):
+            if not self._job.reports_a_slow_nic():
+                return
+            self._advance_healthy(1)
 
     def _episode(self, column: str, nic: int, healthy: Sequence[float]) -> Episode:
         made, fault = Episode(), COLUMNS[column].fault

@@ -31,6 +31,9 @@ class ScriptedJob:
     def steps(self, _):
         return NCCL.steps[: len(self.speeds)]
 
+    def reports_a_slow_nic(self):
+        return False
+
     def kernel_counts(self):
         return len(self.speeds), 4 * len(self.speeds)
 
