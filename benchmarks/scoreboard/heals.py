@@ -34,7 +34,7 @@ from theseus_py.testbed import TestbedError
 NCCL = "nccl.course"  # in the store
 STEPS_OF_FAULT = 11  # as a rule, until the load is back
 SPARE_STEPS = 10  # of NCCL alone, so that a longer run can keep them
-HEADERS = ["", "healed after", "back after", "NCCL's bits", "share on NCCL", "allowed", "share"]
+HEADERS = ["", "healed after", "back after", "NCCL's bits", "healthy share", "allowed", "share"]
 HEADERS += ["healthy, s", "longest, s", "step, s", "limit", "our kernels"]
 SUMMARY_HEADERS = ["", "programs that pass", "their steps until healed: median; most", "until back"]
 

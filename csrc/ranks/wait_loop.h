@@ -10,6 +10,7 @@
 #include "base/clock.h"
 #include "ranks/calls/binding.h"
 #include "ranks/departed_ranks.h"
+#include "ranks/spin_limit.h"
 
 namespace theseus {
 
@@ -112,8 +113,12 @@ class WaitLoop {
   // Counts an empty poll. False: the time for spinning is over.
   bool spin() {
     const Team& team = waiter_.team_;
-    const int limit = team.uses_network() ? std::min(waiter_.spins_, team.links->network_spins()) : waiter_.spins_;
-    if (++empty_polls_ >= limit) return false;
+    ++empty_polls_;
+    if (team.uses_network()) {
+      if (!network_limit_.allows(empty_polls_, std::min(waiter_.spins_, team.links->network_spins()))) return false;
+    } else if (empty_polls_ >= waiter_.spins_) {
+      return false;
+    }
     if (empty_polls_ <= kSpinsWithoutPause) return true;
 #if defined(__x86_64__) || defined(__i386__)
     __builtin_ia32_pause();
@@ -147,6 +152,7 @@ class WaitLoop {
   void end_waiting();
 
   Waiter& waiter_;
+  SpinLimit network_limit_;
   int empty_polls_ = 0;  // since the last progress, as is the next
   uint64_t yielding_since_ = 0;
   uint64_t waiting_since_ = 0;
