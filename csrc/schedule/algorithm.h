@@ -48,7 +48,7 @@ struct Algorithm {
   bool separable = false;
   int rank = kAllRanks;  // of a separable algorithm: `transfers` holds only those from and to this rank
   // These two say of a separable algorithm what one rank's transfers do not show.
-  bool lockstep = false;         // no connection has two messages in one step
+  bool lockstep = false;         // no connection has more than two messages in one step
   int most_far_connections = 0;  // no rank has more with other hosts
 };
 

@@ -132,6 +132,26 @@ TEST(RailRings, LoadEachNicByItsSpeed) {
   }
 }
 
+// In each step, a rank sends and receives its usual message for each peer, and at most two relays. One host's two hops
+// delay a chunk by two rounds, of which a second pass hides one.
+TEST(RailRings, RelayBesideTheirRounds) {
+  for (const auto& [hosts, rounds] : {std::pair{2, 12}, {4, 9}, {8, 10}, {32, 66}}) {
+    for (const Collective collective : {Collective::AllGather, Collective::ReduceScatter}) {
+      SCOPED_TRACE(std::to_string(hosts) + " hosts, " + name_of(collective));
+      const Topology topology = own_nics(hosts, 8);
+      std::map<int, std::map<std::pair<int, bool>, int>> by_step;
+      const Algorithm algorithm = build(around({{101, 10}}), collective, topology).value();
+      for (const Transfer& each : algorithm.transfers) {
+        for (const int rank : {each.src, each.dst}) ++by_step[each.step][{rank, rank == each.src}];
+      }
+      EXPECT_EQ(std::ssize(by_step), rounds);
+      for (const auto& [step, ends] : by_step) {
+        for (const auto& [end, messages] : ends) ASSERT_LE(messages, 8 + 2) << "rank " << end.first;
+      }
+    }
+  }
+}
+
 TEST(RailRings, AnAllReduceGoesWithoutTheRingOfOneSlowNic) {
   const Topology topology = own_nics(4, 8);
   const auto chunks_around = [&](const std::map<NicId, int>& slow) {

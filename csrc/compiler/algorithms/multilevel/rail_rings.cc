@@ -1,140 +1,129 @@
 #include "compiler/algorithms/multilevel/rail_rings.h"
 
 #include <algorithm>
+#include <iterator>
 #include <map>
 #include <string>
-#include <tuple>
+#include <utility>
 
 #include "base/hash.h"
 #include "compiler/algorithms/multilevel/arguments.h"
 #include "compiler/algorithms/multilevel/ring_lanes.h"
+#include "compiler/algorithms/multilevel/ring_timetable.h"
+#include "schedule/places.h"
 
 namespace theseus {
 namespace {
 
 constexpr double kNearEnough = 1.05;
 
-// Each pass takes one chunk of every host and column round the ring. In round r of its reduction, a chunk is at the
-// host r + 1 after its owner; in round r of its distribution, at the host r after it.
+// One half of a collective: the distribution that a timetable describes, or backwards the reduction.
 class RailRingBuilder {
  public:
-  RailRingBuilder(const Fabric& fabric, const RingLanes& lanes, Collective collective, int passes, int rank)
+  // The half follows `earlier`, if there is one.
+  RailRingBuilder(const Fabric& fabric, const RingLanes& lanes, int passes, bool reduces,
+                  const RailRingBuilder* earlier)
       : fabric_(fabric),
         lanes_(lanes),
-        hosts_(fabric.hosts()),
+        timetable_(fabric, lanes, passes, earlier == nullptr ? 0 : passes * (fabric.hosts() - 1), reduces),
         passes_(passes),
-        rank_(rank),
-        reduces_(is_reducing(collective)),
-        spreads_(collective != Collective::ReduceScatter) {}
+        reduces_(reduces),
+        first_round_(earlier == nullptr ? 0 : earlier->timetable_.rounds()) {}
 
-  int chunks() const { return hosts_ * passes_ * lanes_.columns(); }
-
-  // The transfers that end on `host`.
-  void add_arrivals(int host) {
-    for (int pass = 0; pass < passes_; ++pass) {
-      for (int round = 0; reduces_ && round < hosts_; ++round) reduce(host, pass, round);
-      for (int round = 0; spreads_ && round < hosts_; ++round) spread(host, pass, round);
+  // Appends the transfers from and to `rank`, or all.
+  void build(int rank, std::vector<Transfer>& transfers) {
+    for (int host = 0; host < fabric_.hosts(); ++host) {
+      const int own = rank == kAllRanks ? host : fabric_.host_of(rank);
+      if (host != own && timetable_.host_after(host, 1) != own) continue;
+      add_host(host);
+      std::ranges::copy_if(of_host_, std::back_inserter(transfers), [rank](const Transfer& each) {
+        return rank == kAllRanks || each.src == rank || each.dst == rank;
+      });
     }
   }
-  std::vector<Transfer> take() { return std::move(transfers_); }
 
  private:
-  // A round has two phases. What a detour needs comes in the first.
-  enum class Phase : uint8_t { Early, Main };
+  // In the direction of the distribution.
+  struct Message {
+    int from;
+    int to;
+    int16_t rail = 0;
+    bool is_relay = false;
 
-  int host_at(int position) const { return (position % hosts_ + hosts_) % hosts_; }
-  int rounds_of_a_pass() const { return (reduces_ && spreads_ ? 2 : 1) * hosts_; }
-  // Each hop is idle in the last round of a half.
-  int tick_of(int pass, int round) const {
-    return (pass * rounds_of_a_pass() + round) / hosts_ * (hosts_ - 1) + round % hosts_;
+    auto operator<=>(const Message&) const = default;
+  };
+  // A column's hand-over, handing out and hop.
+  static constexpr int kTurnsOfAColumn = 3;
+
+  // The transfers inside the host, and those of the hop that follows it in the timetable.
+  void add_host(int host) {
+    of_host_.clear();
+    taken_.clear();
+    for (int pass = 0; pass < passes_; ++pass) {
+      for (int place = 0; place < fabric_.hosts(); ++place) {
+        for (int column = 0; column < lanes_.columns(); ++column) add_stop({host, column, pass, place});
+      }
+    }
   }
+
+  void add_stop(const RingStop& stop) {
+    const int home = lanes_.rank_of(stop.host, stop.column), entry = timetable_.entry(stop), chunk = chunk_of(stop);
+    const auto [handed_out, sent_on] = timetable_.rounds_at(stop);
+    if (entry != home) add({{entry, home, 0, true}}, chunk, timetable_.rounds_at(timetable_.before(stop)).sent_on + 1);
+    std::vector<Message> messages;
+    for (const int rank : fabric_.ranks_of(stop.host)) {
+      if (rank != home && rank != entry) messages.push_back({home, rank});
+    }
+    if (!timetable_.is_last(stop)) {
+      const RingHop hop = timetable_.hop_from(stop);
+      const int next_home = lanes_.rank_of(timetable_.host_after(stop.host, 1), stop.column);
+      const Message far{hop.from, hop.to, hop.rail, hop.from != home || hop.to != next_home};
+      // What arrives in one step is one fold.
+      reduces_&& sent_on == handed_out ? messages.push_back(far) : add({far}, chunk, sent_on);
+    }
+    add(messages, chunk, handed_out);
+  }
+
   // A rank's chunks are consecutive, and so are its columns.
-  int chunk_of(int owner, int pass, int column) const {
-    const auto ranks = static_cast<int>(fabric_.ranks_of(0).size());
-    if (lanes_.lacks_columns()) return (owner * passes_ + pass) * lanes_.columns() + column;
-    const int of_a_rank = lanes_.columns() / ranks;
-    return (lanes_.rank_of(owner, column) * passes_ + pass) * of_a_rank + column % of_a_rank;
+  int chunk_of(const RingStop& stop) const {
+    const int owner = timetable_.host_after(stop.host, -stop.place);
+    if (lanes_.lacks_columns()) return (owner * passes_ + stop.pass) * lanes_.columns() + stop.column;
+    const int of_a_rank = lanes_.columns() / static_cast<int>(fabric_.ranks_of(0).size());
+    return (lanes_.rank_of(owner, stop.column) * passes_ + stop.pass) * of_a_rank + stop.column % of_a_rank;
   }
 
-  // The message that leaves `host` after this round of the pass.
-  Transfer hop(int host, int pass, int round, int column) const {
-    const int lane = lanes_.lane(host, tick_of(pass, round), column);
-    return {lanes_.gateway(host, lane, column),
-            lanes_.gateway(host_at(host + 1), lane, column),
-            0,
-            0,
-            TransferOp::Copy,
-            fabric_.rail_of(lane)};
-  }
-  // Where `host` adds up a chunk in this round of the reduction.
-  int hub_of(int host, int pass, int round, int column) const {
-    if (round + 1 < hosts_) return hop(host, pass, round, column).src;
-    return spreads_ && hosts_ > 1 ? hop(host, pass, hosts_, column).src : lanes_.rank_of(host, column);
-  }
-
-  void reduce(int host, int pass, int round) {
-    taken_.clear();
-    for (int column = 0; column < lanes_.columns(); ++column) {
-      const int chunk = chunk_of(host_at(host - 1 - round), pass, column), hub = hub_of(host, pass, round, column);
-      std::vector<Transfer> fold;
-      for (const int rank : fabric_.ranks_of(host)) {
-        if (rank != hub) fold.push_back({rank, hub, 0, 0, TransferOp::Copy, 0});
-      }
-      if (round > 0) {
-        const Transfer arriving = hop(host_at(host - 1), pass, round - 1, column);
-        arriving.dst == hub ? fold.push_back(arriving)
-                            : add({arriving}, chunk, TransferOp::Reduce, pass, round, Phase::Early);
-      }
-      add(fold, chunk, TransferOp::Reduce, pass, round, Phase::Main);
-    }
-  }
-
-  // A host hands out the chunk that it has, and gets the one for the next round.
-  void spread(int host, int pass, int place) {
-    const int round = (reduces_ ? hosts_ : 0) + place;
-    const bool is_last = place + 1 == hosts_;
-    taken_.clear();
-    for (int column = 0; column < lanes_.columns(); ++column) {
-      const int holder = place > 0  ? hop(host_at(host - 1), pass, round - 1, column).dst
-                         : reduces_ ? hub_of(host, pass, hosts_ - 1, column)
-                                    : lanes_.rank_of(host, column);
-      std::vector<Transfer> copies;
-      for (const int rank : fabric_.ranks_of(host)) {
-        if (rank != holder) copies.push_back({holder, rank, 0, 0, TransferOp::Copy, 0});
-      }
-      const bool is_relayed = !is_last && hop(host, pass, round, column).src != holder;
-      add(copies, chunk_of(host_at(host - place), pass, column), TransferOp::Copy, pass, round,
-          is_relayed ? Phase::Early : Phase::Main);
-      if (is_last) continue;
-      add({hop(host_at(host - 1), pass, round, column)}, chunk_of(host_at(host - 1 - place), pass, column),
-          TransferOp::Copy, pass, round, Phase::Main);
-    }
-  }
-
-  // The transfers share the first step of their phase in which none of their connections has a message yet.
-  void add(const std::vector<Transfer>& together, int chunk, TransferOp op, int pass, int round, Phase phase) {
-    const auto taken = [&](const Transfer& each) -> int& { return taken_[{phase, each.src, each.dst, each.rail}]; };
+  // The messages share the first step of their round in which their connections have room. A connection takes a relay
+  // beside its own message: in a step of its own, the relay would wait for all messages of the step before.
+  void add(const std::vector<Message>& together, int chunk, int round) {
     int turn = 0;
-    for (const Transfer& each : together) turn = std::max(turn, taken(each));
-    const int step = ((pass * rounds_of_a_pass() + round) * 2 + static_cast<int>(phase)) * lanes_.columns() + turn;
-    for (const Transfer& each : together) {
-      taken(each) = turn + 1;
-      if (rank_ == kAllRanks || each.src == rank_ || each.dst == rank_) {
-        transfers_.push_back({each.src, each.dst, step, chunk, op, each.rail});
-      }
+    for (const Message& each : together) turn = std::max(turn, taken_[{round, each}]);
+    const int in_time = first_round_ + (reduces_ ? timetable_.rounds() - 1 - round : round);
+    const int step = in_time * kTurnsOfAColumn * lanes_.columns() + turn;
+    for (const Message& each : together) {
+      taken_[{round, each}] = turn + 1;
+      of_host_.push_back(reduces_ ? Transfer{each.to, each.from, step, chunk, TransferOp::Reduce, each.rail}
+                                  : Transfer{each.from, each.to, step, chunk, TransferOp::Copy, each.rail});
     }
   }
 
   const Fabric& fabric_;
   const RingLanes& lanes_;
-  const int hosts_;
+  const RingTimetable timetable_;
   const int passes_;
-  const int rank_;
   const bool reduces_;
-  const bool spreads_;
-  std::map<std::tuple<Phase, int, int, int>, int> taken_;  // steps of the round at hand, by connection
-  std::vector<Transfer> transfers_;
+  const int first_round_;
+  std::map<std::pair<int, Message>, int> taken_;  // steps of each round
+  std::vector<Transfer> of_host_;
 };
+
+std::vector<Transfer> transfers_of(Collective collective, const Fabric& fabric, const RingLanes& lanes, int passes,
+                                   int rank) {
+  std::vector<Transfer> transfers;
+  RailRingBuilder first(fabric, lanes, passes, is_reducing(collective), nullptr);
+  first.build(rank, transfers);
+  if (collective == Collective::AllReduce) RailRingBuilder(fabric, lanes, passes, false, &first).build(rank, transfers);
+  return transfers;
+}
 
 // A slow NIC's share divides evenly among the other lanes only if a hop has enough messages. More passes make them
 // shorter and add steps, so the fewest that come near the best are taken.
@@ -163,7 +152,7 @@ Result<Algorithm> rail_rings(std::string_view arguments, Collective collective, 
   const int ticks_of_a_pass = (collective == Collective::AllReduce ? 2 : 1) * (fabric.hosts() - 1);
   const int passes = passes_for(fabric, ticks_of_a_pass);
   const RingLanes detoured(fabric, passes * ticks_of_a_pass);
-  // A detour through another rank adds a step to each round, so fewer rings are better if they are about as fast.
+  // A detour through another rank adds rounds and steps, so fewer rings are better if they are about as fast.
   const std::optional<RingLanes> fewer = collective == Collective::AllReduce && !parsed->slow.empty()
                                              ? RingLanes::without_slow_lanes(fabric, ticks_of_a_pass)
                                              : std::nullopt;
@@ -173,18 +162,14 @@ Result<Algorithm> rail_rings(std::string_view arguments, Collective collective, 
   if (!parsed->slow.empty() && !is_worthwhile(lanes)) {
     return Status::argument("rail_rings: this communicator has no slow NIC, or no faster way around it");
   }
-  RailRingBuilder builder(fabric, lanes, collective, takes_fewer ? 1 : passes, rank);
-  for (int host = 0; host < fabric.hosts(); ++host) {
-    const int own = rank == kAllRanks ? host : fabric.host_of(rank);
-    if (host == own || host == (own + 1) % fabric.hosts()) builder.add_arrivals(host);
-  }
+  const int passes_taken = takes_fewer ? 1 : passes;
   // The name identifies the plan.
   const std::string suffix = "(" + std::to_string(hash_bytes(arguments.data(), arguments.size())) + ")";
   return Algorithm{.name = std::string(kRailRingsAlgorithm) + (arguments.empty() ? "" : suffix),
                    .collective = collective,
                    .ranks = summary.ranks,
-                   .chunks = builder.chunks(),
-                   .transfers = builder.take(),
+                   .chunks = fabric.hosts() * passes_taken * lanes.columns(),
+                   .transfers = transfers_of(collective, fabric, lanes, passes_taken, rank),
                    .separable = true,
                    .rank = rank,
                    .lockstep = true,

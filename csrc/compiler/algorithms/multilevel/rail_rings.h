@@ -6,7 +6,7 @@
 // of a host) of the steps.
 //
 // Around a slow NIC, only the two hops of its host change (ring_lanes.h), or an AllReduce goes without that ring.
-// Each rank builds only its own transfers.
+// The relays of a detour run beside the other rounds (ring_timetable.h). Each rank builds only its own transfers.
 #pragma once
 
 #include <string_view>

@@ -88,6 +88,17 @@ void RingLanes::route(int host) {
   time_ = std::max(time_, std::ranges::max(busy) / ticks_);
 }
 
+bool RingLanes::has_relays(int column) const {
+  for (int host = 0; host < fabric_.hosts() && ticks_ > 0; ++host) {
+    for (int tick = 0; tick < (detours_[host].empty() ? 1 : ticks_); ++tick) {
+      for (const int end : {host, next_of(host)}) {
+        if (gateway(end, lane(host, tick, column), column) != rank_of(end, column)) return true;
+      }
+    }
+  }
+  return false;
+}
+
 int RingLanes::most_connections() const {
   std::map<int, int> by_rank{{0, 0}};
   for (int host = 0; host < fabric_.hosts() && ticks_ > 0; ++host) {

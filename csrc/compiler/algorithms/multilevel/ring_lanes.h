@@ -31,6 +31,8 @@ class RingLanes {
   }
   // The rank that has that lane on one of the two hosts.
   int gateway(int host, int lane, int column) const { return fabric_.gateway(host, lane, rank_of(host, column)); }
+  // Whether any message of the column takes a NIC of another rank than its own.
+  bool has_relays(int column) const;
 
   // Of the slowest lane, for one tick, in messages of a healthy NIC; and the same if all kept to their home lanes.
   double time() const { return time_; }
