@@ -201,7 +201,7 @@ def gpu_plan_model(
     gpus: tuple[Any, ...],
     hosts: int = 1,
     slow: dict[int, int] = ...,
-) -> tuple[tuple[Any, ...], float]: ...
+) -> tuple[tuple[Any, ...], float, int, int]: ...
 def gpu_plan_footprint(
     algorithm: str,
     collective: int,

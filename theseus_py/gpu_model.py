@@ -80,6 +80,7 @@ class Kernel(NamedTuple):
     in_graph: bool = False
     nic_bytes: float = 0
     proxy_messages: float = 0
+    remote_relays: float = 0
 
 
 class Time(NamedTuple):
@@ -92,12 +93,18 @@ class Time(NamedTuple):
 
 
 class Prediction(NamedTuple):
-    """The model of a real plan. `busiest_over_mean`: of the bytes that the thread blocks read and write."""
+    """The model of a real plan.
+
+    busiest_over_mean: of the bytes that the thread blocks read and write
+    hops, remote_hops: the most messages of a micro-batch that wait for each other, and the most such between hosts
+    """
 
     algorithm: str
     kernel: Kernel
     time: Time
     busiest_over_mean: float
+    hops: int
+    remote_hops: int
 
 
 class Footprint(NamedTuple):
@@ -167,9 +174,9 @@ def predict(
         raise ValueError(f"the model takes 1 to 128 GPUs, not {ranks}")
     algorithm = algorithm or _algorithm_for(number, size, ranks, hosts, gpus, slow)
     call = (algorithm, int(number), ranks, _count_of(number, size, ranks, element), element, gpus)
-    (code, steps, *rest), ratio = _core.gpu_plan_model(*call, hosts, dict(slow or {}))
+    (code, steps, *rest), ratio, *hops = _core.gpu_plan_model(*call, hosts, dict(slow or {}))
     kernel = Kernel(Code(*code), [Step([Move(*move) for move in moves], *more) for moves, *more in steps], *rest)
-    return Prediction(algorithm, kernel, kernel_time(kernel, gpus), ratio)
+    return Prediction(algorithm, kernel, kernel_time(kernel, gpus), ratio, *hops)
 
 
 def footprint(

@@ -41,7 +41,7 @@ ModelKernel model_kernel_of(const py::handle& tuple) {
   ModelKernel k;
   py::object code, steps;
   unpack_tuple(tuple, code, steps, k.blocks, k.batches, k.relays, k.link_bytes, k.crossing_bytes, k.in_graph,
-               k.nic_bytes, k.proxy_messages);
+               k.nic_bytes, k.proxy_messages, k.remote_relays);
   k.code = kernel_code_of(code);
   for (const py::handle given : steps) {
     ModelStep& step = k.steps.emplace_back();
@@ -68,7 +68,7 @@ py::tuple tuple_of_kernel(const ModelKernel& k) {
   const py::tuple code = py::make_tuple(c.ll, c.threads, c.unroll, c.sources_at_once, c.moves_at_once, c.entry_loads,
                                         c.step_loads, c.move_loads, c.send_fences, c.receive_fences);
   return py::make_tuple(code, steps, k.blocks, k.batches, k.relays, k.link_bytes, k.crossing_bytes, k.in_graph,
-                        k.nic_bytes, k.proxy_messages);
+                        k.nic_bytes, k.proxy_messages, k.remote_relays);
 }
 
 GpuMachine machine_of_gpus(const py::handle& gpus) {
@@ -127,7 +127,7 @@ py::tuple kernel_of_built_in(const std::string& algorithm, int collective, int r
   const Plan plan = take(compile_sliced(algorithm, call.collective, call.topology, 0, kAllRanks));
   const PlanKernelModel model = take(model_of_plan(plan, count, element, call.limits(plan, count * element),
                                                    {call.topology, machine_of_gpus(gpus), slow}));
-  return py::make_tuple(tuple_of_kernel(model.kernel), model.busiest_over_mean);
+  return py::make_tuple(tuple_of_kernel(model.kernel), model.busiest_over_mean, model.hops.all, model.hops.remote);
 }
 
 // The fields of gpu_model.Footprint.

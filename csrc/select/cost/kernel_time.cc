@@ -87,7 +87,8 @@ KernelTime kernel_time(const ModelKernel& kernel, const GpuMachine& machine) {
   for (const ModelStep& step : kernel.steps) steps += step.times;
   const double start = (kernel.in_graph ? machine.graph_launch : machine.launch) +
                        kernel.code.entry_loads * machine.hbm_load +
-                       kernel.relays * (machine.flight + lockstep / std::max(steps, 1.0));
+                       kernel.relays * (machine.flight + lockstep / std::max(steps, 1.0)) +
+                       kernel.remote_relays * (machine.net_step - machine.flight);
   time.seconds = start + lockstep + (kernel.batches - 1) * std::max(time.block_seconds, time.link_seconds);
   time.lockstep_seconds = start + kernel.batches * lockstep;
   return time;

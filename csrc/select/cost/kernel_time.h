@@ -57,6 +57,7 @@ struct ModelKernel {
   // it has left, and the messages of the busiest proxy in both directions.
   double nic_bytes = 0;
   double proxy_messages = 0;
+  double remote_relays = 0;  // those of `relays` that go to another host
 };
 
 struct KernelTime {

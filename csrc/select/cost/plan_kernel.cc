@@ -9,12 +9,14 @@
 namespace theseus {
 namespace {
 
+Hops longer_of(const Hops& a, const Hops& b) { return {std::max(a.all, b.all), std::max(a.remote, b.remote)}; }
+
 // One rank's steps for a micro-batch, with pieces as the unit of all amounts.
 struct RankWalk {
   const RankPlan* part = nullptr;
   FlatBlock block;
   std::vector<ModelStep> steps{};
-  int hops = 0;                   // messages in a row that its latest step is behind
+  Hops hops{};                    // that its latest step is behind
   double sent = 0, received = 0;  // inside its host
   double proxied = 0, touched = 0;
 };
@@ -55,7 +57,7 @@ class PlanWalk {
   }
 
   // The hops of the messages under way.
-  std::deque<int>& queue_of(const RankWalk& rank, const device::Operand& operand) {
+  std::deque<Hops>& queue_of(const RankWalk& rank, const device::Operand& operand) {
     const Connection& end = connection_of(rank, operand);
     const int own = rank.part->rank;
     return queues_[{end.outgoing ? own : end.peer, end.outgoing ? end.peer : own, end.rail, end.channel}];
@@ -65,16 +67,16 @@ class PlanWalk {
     if (rank.steps.size() == rank.block.steps.size()) return false;
     const device::Step& step = rank.block.steps[rank.steps.size()];
     const auto operands = std::span(rank.block.operands).subspan(step.first_operand, step.operands);
-    int hops = rank.hops;
+    Hops hops = rank.hops;
     bool remote = false;
     for (const device::Operand& operand : operands) {
       if (operand.space != device::Space::Arriving) continue;
       if (queue_of(rank, operand).empty()) return false;
-      hops = std::max(hops, queue_of(rank, operand).front());
+      hops = longer_of(hops, queue_of(rank, operand).front());
       remote |= is_far(rank, operand);
     }
     ModelStep& made = rank.steps.emplace_back();
-    made.awaits = hops > rank.hops;
+    made.awaits = hops.all > rank.hops.all;
     made.remote = remote;
     rank.hops = hops;
     for (const device::Operand& operand : operands) pass(rank, operand);
@@ -88,7 +90,8 @@ class PlanWalk {
     ++rank.touched;
     if (operand.space < device::Space::Arriving) return;
     const Connection& end = connection_of(rank, operand);
-    end.outgoing ? queue_of(rank, operand).push_back(rank.hops + 1) : queue_of(rank, operand).pop_front();
+    const Hops onwards{rank.hops.all + 1, rank.hops.remote + (is_far(rank, operand) ? 1 : 0)};
+    end.outgoing ? queue_of(rank, operand).push_back(onwards) : queue_of(rank, operand).pop_front();
     if (is_far(rank, operand)) {
       ++rank.proxied;
       ++on_nics[{nic_of(topology_, rank.part->rank, end.rail), end.outgoing}];
@@ -113,10 +116,10 @@ class PlanWalk {
   }
 
   const Topology& topology_;
-  std::map<std::tuple<int, int, int, int>, std::deque<int>> queues_;
+  std::map<std::tuple<int, int, int, int>, std::deque<Hops>> queues_;
 };
 
-ModelKernel kernel_of_rank(const RankWalk& rank, const ShapedKernel& shaped, int hops) {
+ModelKernel kernel_of_rank(const RankWalk& rank, const ShapedKernel& shaped, const Hops& hops) {
   ModelKernel kernel = shaped.kernel;
   kernel.steps = rank.steps;
   for (ModelStep& step : kernel.steps) {
@@ -124,7 +127,10 @@ ModelKernel kernel_of_rank(const RankWalk& rank, const ShapedKernel& shaped, int
   }
   // What comes before a TB's first step is a relay: later micro-batches find that message waiting.
   if (!kernel.steps.empty()) kernel.steps.front().awaits = false;
-  kernel.relays = hops - static_cast<double>(std::ranges::count(kernel.steps, true, &ModelStep::awaits));
+  kernel.relays = hops.all - static_cast<double>(std::ranges::count(kernel.steps, true, &ModelStep::awaits));
+  const auto awaits_remote = [](const ModelStep& step) { return step.awaits && step.remote; };
+  const auto own = static_cast<double>(std::ranges::count_if(kernel.steps, awaits_remote));
+  kernel.remote_relays = std::clamp(hops.remote - own, 0.0, kernel.relays);
   return kernel;
 }
 
@@ -162,10 +168,10 @@ Result<PlanKernelModel> model_of_plan(const Plan& plan, size_t count, size_t ele
   const auto chunk_bytes = static_cast<double>(elements * element);
   const LaunchShape shape = launch_shape(plan, count, element, limits);
   ShapedKernel shaped = shaped_kernel(shape, chunk_bytes);
-  int hops = 0;
+  PlanKernelModel model;
   double on_links = 0, most_touched = 0, all_touched = 0;
   for (const RankWalk& rank : walk.ranks) {
-    hops = std::max(hops, rank.hops);
+    model.hops = longer_of(model.hops, rank.hops);
     on_links = std::max({on_links, rank.sent, rank.received});
     most_touched = std::max(most_touched, rank.touched);
     all_touched += rank.touched;
@@ -179,10 +185,9 @@ Result<PlanKernelModel> model_of_plan(const Plan& plan, size_t count, size_t ele
   shaped.kernel.link_bytes = on_links * shaped.piece * shape.slices;
   shaped.kernel.crossing_bytes = std::max(walk.upwards, walk.downwards) * shaped.piece * shape.slices;
 
-  PlanKernelModel model;
   double slowest = -1;
   for (const RankWalk& rank : walk.ranks) {
-    ModelKernel kernel = kernel_of_rank(rank, shaped, hops);
+    ModelKernel kernel = kernel_of_rank(rank, shaped, model.hops);
     const double seconds = kernel_time(kernel, cluster.machine).seconds;
     if (seconds <= slowest) continue;
     slowest = seconds;

@@ -28,8 +28,15 @@ ShapedKernel shaped_kernel(const LaunchShape& shape, double chunk_bytes);
 // The bytes of the busiest slice over those of the mean one.
 double first_slice_over_mean(const LaunchShape& shape, double chunk_bytes);
 
+// The most messages in a row of which each waits for the one before, and the most of such a row between hosts.
+struct Hops {
+  int all = 0;
+  int remote = 0;
+};
+
 struct PlanKernelModel {
   ModelKernel kernel;
+  Hops hops;                     // of one micro-batch
   double busiest_over_mean = 1;  // of the bytes that the TBs of all ranks read and write
 };
 
