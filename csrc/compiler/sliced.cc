@@ -1,8 +1,11 @@
 #include "compiler/sliced.h"
 
 #include <algorithm>
+#include <map>
 #include <set>
+#include <span>
 #include <tuple>
+#include <utility>
 
 #include "compiler/algorithms/multilevel/rail_rings.h"
 #include "compiler/algorithms/registry.h"
@@ -26,15 +29,44 @@ int count_far_connections(const Algorithm& whole, const Topology& topology) {
   return std::ranges::max(by_rank);
 }
 
+// The messages of `hierarchical` to all other hosts can travel at once. HPDS sends each as soon as its chunk is there,
+// and a TB then waits for the network once for each host. Only an AllGather has all its chunks from the start.
+bool keeps_its_steps(const std::string& name, Collective collective) {
+  return name == "hierarchical" && collective != Collective::AllGather;
+}
+
+// Divides each step into as many as its busiest connection has messages. What one rank folds stays together.
+void put_in_lockstep(Algorithm& algorithm) {
+  const auto arrival = [](const Transfer& each) { return std::tuple(each.step, each.chunk, each.dst); };
+  std::ranges::stable_sort(algorithm.transfers, {}, arrival);
+  std::map<std::tuple<int, int, int>, int> first_free;  // step, by connection
+  int first = 0, end = 0, step_at_hand = -1;
+  for (auto begin = algorithm.transfers.begin(); begin != algorithm.transfers.end();) {
+    const std::span fold(begin,
+                         std::ranges::upper_bound(begin, algorithm.transfers.end(), arrival(*begin), {}, arrival));
+    if (std::exchange(step_at_hand, begin->step) != begin->step) first = end;
+    int step = first;
+    for (const Transfer& each : fold) step = std::max(step, first_free[{each.src, each.dst, each.rail}]);
+    for (Transfer& each : fold) {
+      each.step = step;
+      first_free[{each.src, each.dst, each.rail}] = step + 1;
+    }
+    end = std::max(end, step + 1);
+    begin += std::ssize(fold);
+  }
+  algorithm.lockstep = true;
+}
+
 }  // namespace
 
 // A separable algorithm brings its own order, since HPDS needs the transfers of all ranks.
 Result<Plan> compile_sliced(const std::string& name, Collective collective, const Topology& topology, int root,
                             int rank) {
   const bool one_host = summary_of(topology).hosts == 1;
-  const Result<Algorithm> built = build(name, collective, topology, root, one_host ? kAllRanks : rank);
+  Result<Algorithm> built = build(name, collective, topology, root, one_host ? kAllRanks : rank);
   if (!built.ok()) return built.status();
-  const bool in_own_order = built->separable && !one_host;
+  if (!one_host && keeps_its_steps(name, collective)) put_in_lockstep(*built);
+  const bool in_own_order = (built->separable || built->lockstep) && !one_host;
   Result<Plan> plan =
       in_own_order ? lower(*built, topology, rank, /*single=*/true) : compile(*built, topology, kSlicedPlans, rank);
   if (plan.ok())

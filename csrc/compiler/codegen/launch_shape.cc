@@ -1,6 +1,7 @@
 #include "compiler/codegen/launch_shape.h"
 
 #include <algorithm>
+#include <cmath>
 
 namespace theseus {
 namespace {
@@ -17,6 +18,17 @@ constexpr size_t kSliceAlignment = 128;
 
 size_t divide_up(size_t value, size_t divisor) { return (value + divisor - 1) / divisor; }
 
+// Between hosts, each slice has messages of its own, and one proxy handles them in turn. It takes about as long for one
+// as a TB for sending kProxyBytes to the eight GPUs of a host. So n slices take n such times of the proxy and
+// chunk / (n * kProxyBytes) of a TB, and the square root balances the two.
+size_t most_slices_between_hosts(size_t chunk_bytes) {
+  constexpr size_t kProxyBytes = 4 << 10;
+  // From here on, the links take longer for a message than the proxy.
+  constexpr size_t kLongMessageBytes = 64 << 10;
+  const double balanced = std::ceil(std::sqrt(static_cast<double>(chunk_bytes) / kProxyBytes));
+  return std::max(static_cast<size_t>(balanced), chunk_bytes / kLongMessageBytes);
+}
+
 }  // namespace
 
 LaunchShape launch_shape(const Plan& plan, size_t count, size_t element, const LaunchLimits& limits) {
@@ -25,9 +37,9 @@ LaunchShape launch_shape(const Plan& plan, size_t count, size_t element, const L
   const size_t ll_room = size_t{limits.ll_bytes} / device::kVectorBytes * device::kVectorBytes;
   const bool low_latency = longest <= ll_room * limits.slices && for_peers <= kMostLlBytes;
   const size_t room = low_latency ? ll_room : limits.slot_bytes;
-  const size_t useful =
-      std::max(divide_up(for_peers, low_latency ? kLlStepBytes : kSimpleStepBytes), divide_up(longest, room));
-  const size_t slices = std::min<size_t>(useful, limits.slices);
+  size_t useful = divide_up(for_peers, low_latency ? kLlStepBytes : kSimpleStepBytes);
+  if (plan.most_far_connections > 0) useful = std::min(useful, most_slices_between_hosts(longest));
+  const size_t slices = std::min<size_t>(std::max(useful, divide_up(longest, room)), limits.slices);
   const size_t micro_batches = divide_up(longest, slices * room);
   const size_t even = divide_up(longest, slices * micro_batches);
   const size_t alignment = low_latency ? device::kVectorBytes : kSliceAlignment;

@@ -95,6 +95,19 @@ TEST(LaunchShapes, SmallRequestsUseLowLatencyOnSeveralBlocks) {
   EXPECT_EQ(large.slices, 24u);
 }
 
+TEST(LaunchShapes, SpareTheProxyShortMessages) {
+  Plan plan;
+  plan.ranks = 32;
+  const auto slices_of = [&](size_t bytes) {
+    return launch_shape(plan, bytes, 1, {.slices = 24, .slot_bytes = 256 << 10, .ll_bytes = 0}).slices;
+  };
+  EXPECT_EQ(slices_of(64 << 10), 24u);
+  plan.most_far_connections = 2;
+  EXPECT_EQ(slices_of(64 << 10), 4u);
+  EXPECT_EQ(slices_of(1 << 20), 16u);
+  EXPECT_EQ(slices_of(2 << 20), 24u);
+}
+
 // An image on disk is found by its text, which must not miss anything that the kernel depends on.
 TEST(KernelText, DiffersWhereKernelsDo) {
   const Plan plan = sliced_plan("direct", Collective::AllReduce, 3);

@@ -71,6 +71,18 @@ TEST(SlicedPlans, AllAlgorithmsAreRightBetweenHosts) {
   }
 }
 
+TEST(SlicedPlans, HierarchicalIsRightFromEveryRoot) {
+  for (const Topology& topology : {own_nics(4, 3), uniform_hosts(5, 2, 3)}) {
+    for (const Collective collective : {Collective::Broadcast, Collective::Reduce}) {
+      for (int root = 0; root < std::ssize(topology.host_of_rank); ++root) {
+        const Plan plan = compile_sliced("hierarchical", collective, topology, root, kAllRanks).value();
+        const Status verified = verify(plan, {.slots = 2});
+        EXPECT_TRUE(verified.ok()) << name_of(collective) << " of root " << root << ": " << verified.message();
+      }
+    }
+  }
+}
+
 TEST(RailRings, AreRightAroundDrawnSlowNics) {
   int healed = 0;
   for (unsigned seed = 0; seed < 90 && !HasFailure(); ++seed) {
