@@ -43,7 +43,7 @@ def modelled(case: Case, shared: bool = False, nccl: bool = False) -> float | No
     if case.collective not in (("all_reduce",) if nccl else _PLANNED):
         return None
     if nccl:
-        rings = (references.nccl_ring(case.bytes, ll, case.ranks) for ll in (False, True))
+        rings = (references.nccl_ring(case.bytes, each, case.ranks) for each in (references.SIMPLE, references.LL))
         return min(gpu_model.kernel_time(ring, gpus).seconds for ring in rings)
     return gpu_model.predict(case.collective, case.bytes, case.ranks, gpus).time.seconds
 

@@ -4,6 +4,9 @@ Needs what `make test-real-nccl` installs, and no GPU. Both libraries get the sa
 that fills their default slots. Instructions are those of PTX for sm_90, counted once for a warp, without the turns of
 loops that only wait. Fences include releases, but not the acquires with which our kernels poll. Bytes include slots in
 pinned memory. Results are checked.
+
+--paper counts the calls of the Theseus paper's stable conditions instead, with NCCL on the protocol that it would
+choose on that testbed.
 """
 
 from __future__ import annotations
@@ -15,15 +18,16 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from benchmarks.gpu import nccl_calls, steady_gains
 from benchmarks.gpu.gpu_model import COLLECTIVES
 from benchmarks.gpu.references import MIB
 from benchmarks.harness import Result, finish, format_size, parser, table
 from benchmarks.rigs import jobs, ptx_compiler
 from benchmarks.rigs.machine import topology
-from benchmarks.rigs.real_nccl import SIMPLE, lacking, release
+from benchmarks.rigs.real_nccl import lacking, release
 from theseus_py import _core
 
-SHAPES = {"2x8": (2, 8), "4x4": (4, 4), "2x2": (2, 2)}
+SHAPES = {"2x8": (2, 8), "4x4": (4, 4), "2x2": (2, 2), "1x2": (1, 2), "4x8": (4, 8)}
 COUNTS = ("instructions", "system fences", "bytes of GPU memory")
 CHUNK = 2 * MIB  # what NCCL's ring moves in one hop
 SMALL = (4 << 10, 64 << 10, MIB)
@@ -31,18 +35,20 @@ THREADS = 512  # of our thread blocks on a GPU
 MOST_OF_INTERPRETER = 0.83
 KERNELS = {"NCCL": "nccl", "generated": "theseus_plan", "interpreted": "theseus_interpret"}
 ONE_BLOCK = {"NCCL_MIN_NCHANNELS": "1", "NCCL_MAX_NCHANNELS": "1", "NCCL_MAX_CTAS": "1"}
-NCCL_RING = {**SIMPLE, "NCCL_ALGO": "Ring", "NCCL_BUFFSIZE": str(4 * MIB)}
+NCCL_RING = {"NCCL_ALGO": "Ring", "NCCL_BUFFSIZE": str(4 * MIB)}
 
 Call = tuple[str, int]
 
 
-def count(kernels: str, shape: str, calls: list[Call], folder: Path) -> dict[Call, NDArray[np.float64]]:
+def count(
+    kernels: str, shape: str, calls: list[Call], folder: Path, protocol: str = "Simple"
+) -> dict[Call, NDArray[np.float64]]:
     """Return the sums of all ranks' counts."""
     hosts, per_host = SHAPES[shape]
     (folder / "topology.xml").write_text(topology(gpus=per_host))
     settings = {"FAKE_GPUS": str(per_host), "NCCL_TOPO_FILE": str(folder / "topology.xml")}
     if kernels == "NCCL":
-        settings |= NCCL_RING
+        settings |= NCCL_RING | {"NCCL_PROTO": protocol}
     else:
         settings |= ptx_compiler.install(folder, _core.KernelCompiler().path, 90, threads=THREADS)
         settings |= {"THESEUS_DEVICE": "cuda", "THESEUS_KERNELS": kernels, "THESEUS_TUNE": "off"}
@@ -83,16 +89,37 @@ def compare(shape: str, folder: Path) -> list[Result]:
     return [*results, Result(f"{shape}, up to 1 MiB, instructions", worst, MOST_OF_INTERPRETER, "of the interpreter")]
 
 
+def compare_paper_calls(shape: str, folder: Path) -> list[Result]:
+    """Print the counts of a mean rank for each of the paper's calls."""
+    cluster = steady_gains.testbed(*SHAPES[shape])
+    calls = [(each, steady_gains.size_of(each, cluster)) for each in steady_gains.COLLECTIVES]
+    protocols = {call: nccl_calls.chosen_protocol(cluster, *call).name for call in calls}
+    ours, theirs = count("interpreted", shape, calls, folder), {}
+    for protocol in sorted(set(protocols.values())):
+        theirs |= count("NCCL", shape, [call for call in calls if protocols[call] == protocol], folder, protocol)
+    rows = [
+        [f"{call[0]} {format_size(call[1])}", kernels, *(f"{each:.4g}" for each in found[call] / cluster.ranks)]
+        for call in calls
+        for kernels, found in ((f"NCCL, {protocols[call]}", theirs), ("interpreted", ours))
+    ]
+    print(table([f"{shape}, for a rank", "kernel", *COUNTS], rows) + "\n")
+    return [
+        Result(f"{shape} {call[0]}, instructions", ours[call][0] / theirs[call][0], None, "of NCCL") for call in calls
+    ]
+
+
 def main() -> int:
     """Entry point: 0, or 1 if --check and a target is missed."""
     options = parser(__doc__)
     options.add_argument("--shapes", nargs="+", choices=SHAPES, help="hosts x GPUs; default: 2x8 4x4, with --quick 2x2")
+    options.add_argument("--paper", action="store_true", help="the paper's calls; its shapes are 1x2, 2x8 and 4x8")
     given = options.parse_args()
     if reason := lacking():
         options.exit(2, reason + "\n")
     with tempfile.TemporaryDirectory() as folder:
         shapes = given.shapes or (["2x2"] if given.quick else ["2x8", "4x4"])
-        results = [result for shape in shapes for result in compare(shape, Path(folder))]
+        of_shape = compare_paper_calls if given.paper else compare
+        results = [result for shape in shapes for result in of_shape(shape, Path(folder))]
     return finish(given, {"emulated": True}, results)
 
 

@@ -1,13 +1,15 @@
 """A MODEL and counts, not a measurement: our plans for GPUs on several hosts. Needs no GPU.
 
 It first judges the cost model on published results of NCCL, and then applies it to the plans of 4 x 8 H100 with a NIC
-of 400 Gbit/s each. Last, it compiles single ranks of up to 256 such hosts, and counts what their plans take.
+of 400 Gbit/s each. It compiles single ranks of up to 256 such hosts, and counts what their plans take. Last, it
+compares our plans with NCCL's on the testbed of the Theseus paper.
 """
 
 from __future__ import annotations
 
 import sys
 
+from benchmarks.gpu import steady_gains
 from benchmarks.gpu.gpu_model import COLLECTIVES, LARGE, MOST_BLOCKS, MOST_IMBALANCE, bus_rate
 from benchmarks.gpu.host_references import GBIT, PUBLISHED, Cluster
 from benchmarks.gpu.references import MIB
@@ -119,7 +121,9 @@ def main() -> int:
     given = parser(__doc__).parse_args()
     print("All figures are modelled or counted. None of our kernels has run on a GPU.\n")
     hosts = [2, 4, 256] if given.quick else [2, 3, 4, 8, 10, 16, 32, 64, 128, 256]
-    return finish(given, {"modelled": True}, judge_model() + model_plans() + count_plans(hosts))
+    return finish(
+        given, {"modelled": True}, judge_model() + model_plans() + count_plans(hosts) + steady_gains.compare()
+    )
 
 
 if __name__ == "__main__":

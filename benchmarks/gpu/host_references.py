@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from benchmarks.gpu.references import GIB, MIB, nccl_ring
+from benchmarks.gpu.references import CHANNELS, GIB, MIB, SIMPLE, Protocol, nccl_ring
 from theseus_py.gpu_model import Gpus, Kernel
 
 GBIT = 1e9 / 8
@@ -35,15 +35,20 @@ class Cluster:
     def machine(self) -> Gpus:
         return Gpus(self.sm, nic_rate=self.nic_rate)
 
-    def nccl(self, collective: str, size: int) -> Kernel:
+    @property
+    def channels(self) -> int:
+        return RINGS_OF_A_NIC * self.nics if self.hosts > 1 else CHANNELS
+
+    def nccl(self, collective: str, size: int, protocol: Protocol = SIMPLE) -> Kernel:
         """Each ring leaves a host by one NIC, so one of a host's hops is between hosts."""
-        channels = RINGS_OF_A_NIC * self.nics
-        ring = nccl_ring(size, ll=False, ranks=self.ranks, channels=channels, collective=collective)
+        ring = nccl_ring(size, protocol, self.ranks, self.channels, collective)
+        if self.hosts == 1:
+            return ring
         steps = []
         for step in ring.steps:
             far = step.times / self.gpus
             steps += [step._replace(times=step.times - far), step._replace(times=far, remote=True)]
-        messages = sum(step.times for step in ring.steps if step.moves[0].sends) * channels
+        messages = sum(step.times for step in ring.steps if step.moves[0].sends) * self.channels
         return ring._replace(
             steps=steps,
             link_bytes=ring.link_bytes * (1 - 1 / self.gpus),

@@ -54,9 +54,12 @@ def collective(rank: Rank, comm: c_void_p, name: str, data: Array, result: Array
         "AllReduce": (size(len(data)), FLOAT32, SUM),
         "AllGather": (size(block), FLOAT32),
         "ReduceScatter": (size(block), FLOAT32, SUM),
+        "Broadcast": (size(len(data)), FLOAT32, 0),
     }[name]
 
     def expected(values: Array) -> Array:
+        if name == "Broadcast":
+            return values
         if name == "AllGather":
             return np.concatenate([values[:block] + each for each in range(ranks)])
         sums = values * ranks + sum(range(ranks))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.gpu import gpu_hosts, references
+from benchmarks.gpu import gpu_hosts, nccl_calls, references, steady_gains
 from benchmarks.gpu import gpu_model as benchmark
 from resccl.fabric.option import fabric_named
 from theseus_py import _core, gpu_model
@@ -136,3 +136,33 @@ def test_healing_beats_a_slow_nic_in_the_model() -> None:
             for algorithm in ("rail_rings", "")
         )
         assert healed < unhealed / 4
+
+
+@pytest.mark.parametrize("collective", ["AllGather", "ReduceScatter"])
+def test_relays_add_one_hop_to_the_eight_of_two_passes(collective: str) -> None:
+    assert predict(collective, 1 << 30, 32, hosts=4, slow={9: 10}).hops == 9
+
+
+@pytest.mark.parametrize("hosts", [4, 8])
+def test_hierarchical_waits_for_the_network_as_often_on_any_number_of_hosts(hosts: int) -> None:
+    expected = {"AllGather": 1, "ReduceScatter": 1, "Broadcast": 2, "Reduce": 2, "AllReduce": 4}
+    found = {each: predict(each, 2 * MIB, 8 * hosts, algorithm="hierarchical", hosts=hosts) for each in expected}
+    assert {name: each.remote_hops for name, each in found.items()} == expected
+
+
+def test_a_chain_between_hosts_has_the_networks_latency() -> None:
+    chain = predict("Broadcast", KIB, 4, algorithm="ring", hosts=4)
+    assert (chain.remote_hops, chain.kernel.remote_relays) == (3, 3)
+
+
+def test_nccl_gets_the_protocols_that_it_chooses_on_the_papers_testbed() -> None:
+    def protocols(hosts: int, gpus: int) -> list[str]:
+        cluster = steady_gains.testbed(hosts, gpus)
+        calls = [(each, steady_gains.size_of(each, cluster)) for each in steady_gains.COLLECTIVES]
+        return [nccl_calls.chosen_protocol(cluster, *call).name for call in calls]
+
+    assert [protocols(*shape) for shape in steady_gains.PAPER] == [
+        ["Simple"] * 3,
+        ["Simple", "LL128", "Simple"],
+        ["LL128"] * 3,
+    ]
