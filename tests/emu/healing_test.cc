@@ -23,6 +23,7 @@ void take_own_nic(int rank) {
   setenv("THESEUS_HOST", ("healing-test-" + host).c_str(), 1);
   setenv("THESEUS_NICS", ("127.0." + host + "." + std::to_string(rank % kPerHost + 1)).c_str(), 1);
   setenv("THESEUS_FAILOVER", "0", 1);
+  setenv("THESEUS_SLOT_BYTES", "1024", 1);  // for several micro-batches
   reload_settings();
 }
 
@@ -56,6 +57,7 @@ void expect_right(Communicator& communicator, int device, const testing::Collect
 TEST(DISABLED_GpuHostsHealed, RelaysGiveTheReferencesResult) {
   testing::in_processes(kRanks, [](const UniqueId& id, int rank) {
     take_own_nic(rank);
+    if (rank == 0) testing::job_log();  // creates it
     const int device = rank % 2;
     EXPECT_OK(testing::driver().set_current_device(device));
     Communicator& communicator = *Communicator::init(id, kRanks, rank, {}).value();

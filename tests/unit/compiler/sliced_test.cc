@@ -145,9 +145,9 @@ TEST(RailRings, LoadEachNicByItsSpeed) {
 }
 
 // In each step, a rank sends and receives its usual message for each peer, and at most two relays. One host's two hops
-// delay a chunk by two rounds, of which a second pass hides one.
+// delay a chunk by two rounds, which further passes hide.
 TEST(RailRings, RelayBesideTheirRounds) {
-  for (const auto& [hosts, rounds] : {std::pair{2, 12}, {4, 9}, {8, 10}, {32, 66}}) {
+  for (const auto& [hosts, added_rounds] : {std::pair{2, 0}, {4, 1}, {8, 2}, {32, 2}}) {
     for (const Collective collective : {Collective::AllGather, Collective::ReduceScatter}) {
       SCOPED_TRACE(std::to_string(hosts) + " hosts, " + name_of(collective));
       const Topology topology = own_nics(hosts, 8);
@@ -156,7 +156,8 @@ TEST(RailRings, RelayBesideTheirRounds) {
       for (const Transfer& each : algorithm.transfers) {
         for (const int rank : {each.src, each.dst}) ++by_step[each.step][{rank, rank == each.src}];
       }
-      EXPECT_EQ(std::ssize(by_step), rounds);
+      const int passes = algorithm.chunks / algorithm.ranks;
+      EXPECT_EQ(std::ssize(by_step), passes * hosts + added_rounds);
       for (const auto& [step, ends] : by_step) {
         for (const auto& [end, messages] : ends) ASSERT_LE(messages, 8 + 2) << "rank " << end.first;
       }
