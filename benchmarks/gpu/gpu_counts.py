@@ -6,7 +6,7 @@ loops that only wait. Fences include releases, but not the acquires with which o
 pinned memory. Results are checked.
 
 --paper counts the calls of the Theseus paper's stable conditions instead, with NCCL on the protocol that it would
-choose on that testbed.
+choose on that testbed. One thread block runs its share of the call, and its counts are multiplied by their number.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from benchmarks.gpu import nccl_calls, steady_gains
+from benchmarks.gpu import steady_gains
 from benchmarks.gpu.gpu_model import COLLECTIVES
 from benchmarks.gpu.references import MIB
 from benchmarks.harness import Result, finish, format_size, parser, table
 from benchmarks.rigs import jobs, ptx_compiler
 from benchmarks.rigs.machine import topology
-from benchmarks.rigs.real_nccl import lacking, release
+from benchmarks.rigs.real_nccl import SIMPLE, lacking, release
 from theseus_py import _core
 
 SHAPES = {"2x8": (2, 8), "4x4": (4, 4), "2x2": (2, 2), "1x2": (1, 2), "4x8": (4, 8)}
@@ -35,20 +35,20 @@ THREADS = 512  # of our thread blocks on a GPU
 MOST_OF_INTERPRETER = 0.83
 KERNELS = {"NCCL": "nccl", "generated": "theseus_plan", "interpreted": "theseus_interpret"}
 ONE_BLOCK = {"NCCL_MIN_NCHANNELS": "1", "NCCL_MAX_NCHANNELS": "1", "NCCL_MAX_CTAS": "1"}
-NCCL_RING = {"NCCL_ALGO": "Ring", "NCCL_BUFFSIZE": str(4 * MIB)}
+NCCL_RING = {**SIMPLE, "NCCL_ALGO": "Ring", "NCCL_BUFFSIZE": str(4 * MIB)}
 
 Call = tuple[str, int]
 
 
 def count(
-    kernels: str, shape: str, calls: list[Call], folder: Path, protocol: str = "Simple"
+    kernels: str, shape: str, calls: list[Call], folder: Path, forced: dict[str, str] | None = None
 ) -> dict[Call, NDArray[np.float64]]:
     """Return the sums of all ranks' counts."""
     hosts, per_host = SHAPES[shape]
     (folder / "topology.xml").write_text(topology(gpus=per_host))
     settings = {"FAKE_GPUS": str(per_host), "NCCL_TOPO_FILE": str(folder / "topology.xml")}
     if kernels == "NCCL":
-        settings |= NCCL_RING | {"NCCL_PROTO": protocol}
+        settings |= NCCL_RING
     else:
         settings |= ptx_compiler.install(folder, _core.KernelCompiler().path, 90, threads=THREADS)
         settings |= {"THESEUS_DEVICE": "cuda", "THESEUS_KERNELS": kernels, "THESEUS_TUNE": "off"}
@@ -58,7 +58,7 @@ def count(
         "benchmarks.rigs.loops.counted",
         hosts * per_host,
         hosts,
-        settings | ONE_BLOCK,
+        settings | ONE_BLOCK | (forced or {}),
         limit=1800,
         calls=calls,
         kernel=KERNELS[kernels],
@@ -92,20 +92,23 @@ def compare(shape: str, folder: Path) -> list[Result]:
 def compare_paper_calls(shape: str, folder: Path) -> list[Result]:
     """Print the counts of a mean rank for each of the paper's calls."""
     cluster = steady_gains.testbed(*SHAPES[shape])
-    calls = [(each, steady_gains.size_of(each, cluster)) for each in steady_gains.COLLECTIVES]
-    protocols = {call: nccl_calls.chosen_protocol(cluster, *call).name for call in calls}
-    ours, theirs = count("interpreted", shape, calls, folder), {}
-    for protocol in sorted(set(protocols.values())):
-        theirs |= count("NCCL", shape, [call for call in calls if protocols[call] == protocol], folder, protocol)
-    rows = [
-        [f"{call[0]} {format_size(call[1])}", kernels, *(f"{each:.4g}" for each in found[call] / cluster.ranks)]
-        for call in calls
-        for kernels, found in ((f"NCCL, {protocols[call]}", theirs), ("interpreted", ours))
-    ]
+
+    def of_a_rank(kernels: str, call: Call, blocks: float, forced: dict[str, str]) -> NDArray[np.float64]:
+        unit = 128 * cluster.ranks
+        share = (call[0], round(call[1] / blocks / unit) * unit)
+        return count(kernels, shape, [share], folder, forced)[share] * blocks / cluster.ranks
+
+    rows, results = [], []
+    for collective in steady_gains.COLLECTIVES:
+        call = (collective, steady_gains.size_of(collective, cluster))
+        found = steady_gains.Comparison.of(cluster, *call)
+        ours = of_a_rank("interpreted", call, found.ours.kernel.blocks, {"THESEUS_ALGO": found.ours.algorithm})
+        theirs = of_a_rank("NCCL", call, cluster.channels, {"NCCL_PROTO": found.protocol.name})
+        for name, counts in ((f"NCCL, {found.protocol.name}", theirs), (f"interpreted, {found.ours.algorithm}", ours)):
+            rows.append([collective, name, *(f"{each:.4g}" for each in counts)])
+        results.append(Result(f"{shape} {collective}, instructions", ours[0] / theirs[0], None, "of NCCL"))
     print(table([f"{shape}, for a rank", "kernel", *COUNTS], rows) + "\n")
-    return [
-        Result(f"{shape} {call[0]}, instructions", ours[call][0] / theirs[call][0], None, "of NCCL") for call in calls
-    ]
+    return results
 
 
 def main() -> int:
