@@ -13,7 +13,9 @@ RingTimetable::RingTimetable(const Fabric& fabric, const RingLanes& lanes, int p
       rounds_(passes * fabric.hosts()),
       relayed_(lanes.columns()) {
   for (int column = 0; column < lanes.columns(); ++column) {
-    if (lanes.has_relays(column)) schedule_relays(column);
+    if (!lanes.has_relays(column)) continue;
+    has_relays_ = true;
+    schedule_relays(column);
   }
 }
 
@@ -29,7 +31,7 @@ RingHop RingTimetable::hop_from(const RingStop& stop) const {
   const int place = backwards_ ? hops - 1 - stop.place : stop.place;
   // Both hops of a slow NIC's host take the lanes in the same turns. With the second a tick behind, a chunk leaves by
   // the gateway by which it came, and need not wait for its home.
-  const int lag = fabric_.has_slow_nic(sender) ? 1 : 0;
+  const int lag = has_relays_ && fabric_.has_slow_nic(sender) ? 1 : 0;
   const int lane = lanes_.lane(sender, first_tick_ + pass * hops + (place + hops - lag) % hops, stop.column);
   return {lanes_.gateway(stop.host, lane, stop.column), lanes_.gateway(next, lane, stop.column), fabric_.rail_of(lane)};
 }

@@ -64,6 +64,7 @@ class RingTimetable {
   const int first_tick_;
   const bool backwards_;
   int rounds_;
+  bool has_relays_ = false;
   std::vector<std::vector<Rounds>> relayed_;  // by column and index_of(); empty: the column has no relay
 };
 
