@@ -3,6 +3,7 @@
 
 #include <gtest/gtest.h>
 
+#include <algorithm>
 #include <map>
 #include <numeric>
 #include <random>
@@ -71,6 +72,18 @@ TEST(SlicedPlans, AllAlgorithmsAreRightBetweenHosts) {
   }
 }
 
+TEST(SlicedPlans, HierarchicalIsRightFromEveryRoot) {
+  for (const Topology& topology : {own_nics(4, 3), uniform_hosts(5, 2, 3)}) {
+    for (const Collective collective : {Collective::Broadcast, Collective::Reduce}) {
+      for (int root = 0; root < std::ssize(topology.host_of_rank); ++root) {
+        const Plan plan = compile_sliced("hierarchical", collective, topology, root, kAllRanks).value();
+        const Status verified = verify(plan, {.slots = 2});
+        EXPECT_TRUE(verified.ok()) << name_of(collective) << " of root " << root << ": " << verified.message();
+      }
+    }
+  }
+}
+
 TEST(RailRings, AreRightAroundDrawnSlowNics) {
   int healed = 0;
   for (unsigned seed = 0; seed < 90 && !HasFailure(); ++seed) {
@@ -129,6 +142,27 @@ TEST(RailRings, LoadEachNicByItsSpeed) {
     };
     // The hop between the two slow NICs has 6.5 of 8 lanes.
     EXPECT_LT(time_of(around(slow), slow) / time_of("rail_rings", {}), 1.05 * 8 / 6.5) << hosts << " hosts";
+  }
+}
+
+// In each step, a rank sends and receives its usual message for each peer, and at most two relays. One host's two hops
+// delay a chunk by two rounds, which further passes hide.
+TEST(RailRings, RelayBesideTheirRounds) {
+  for (const auto& [hosts, added_rounds] : {std::pair{2, 0}, {4, 1}, {8, 2}, {32, 2}}) {
+    for (const Collective collective : {Collective::AllGather, Collective::ReduceScatter}) {
+      SCOPED_TRACE(std::to_string(hosts) + " hosts, " + name_of(collective));
+      const Topology topology = own_nics(hosts, 8);
+      std::map<int, std::map<std::pair<int, bool>, int>> by_step;
+      const Algorithm algorithm = build(around({{101, 10}}), collective, topology).value();
+      for (const Transfer& each : algorithm.transfers) {
+        for (const int rank : {each.src, each.dst}) ++by_step[each.step][{rank, rank == each.src}];
+      }
+      const int passes = algorithm.chunks / algorithm.ranks;
+      EXPECT_EQ(std::ssize(by_step), passes * hosts + added_rounds);
+      for (const auto& [step, ends] : by_step) {
+        for (const auto& [end, messages] : ends) ASSERT_LE(messages, 8 + 2) << "rank " << end.first;
+      }
+    }
   }
 }
 
