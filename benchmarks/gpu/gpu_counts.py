@@ -115,12 +115,13 @@ def main() -> int:
     """Entry point: 0, or 1 if --check and a target is missed."""
     options = parser(__doc__)
     options.add_argument("--shapes", nargs="+", choices=SHAPES, help="hosts x GPUs; default: 2x8 4x4, with --quick 2x2")
-    options.add_argument("--paper", action="store_true", help="the paper's calls; its shapes are 1x2, 2x8 and 4x8")
+    options.add_argument("--paper", action="store_true", help="the paper's calls, by default on its shapes")
     given = options.parse_args()
     if reason := lacking():
         options.exit(2, reason + "\n")
     with tempfile.TemporaryDirectory() as folder:
-        shapes = given.shapes or (["2x2"] if given.quick else ["2x8", "4x4"])
+        usual = ["1x2", "2x8", "4x8"] if given.paper else ["2x8", "4x4"]
+        shapes = given.shapes or (["2x2"] if given.quick else usual)
         of_shape = compare_paper_calls if given.paper else compare
         results = [result for shape in shapes for result in of_shape(shape, Path(folder))]
     return finish(given, {"emulated": True}, results)

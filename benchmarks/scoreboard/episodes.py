@@ -114,11 +114,14 @@ class Driver:
         return replace(course, steps=self._job.steps(self._program), saturated=self._load.share())
 
     def _outlast_earlier_fault(self) -> None:
-        """A new communicator avoids a NIC that the job still takes for slow, so its shares would not be healthy ones."""
+        """A new communicator avoids a NIC that the job still takes for slow, which would skew its healthy shares."""
         for _ in range(LONGEST_RETURN):
             if not self._job.reports_a_slow_nic():
                 return
             self._advance_healthy(1)
+        raise JobError(
+            f"{self._program.name} still takes a NIC for slow, {LONGEST_RETURN} steps after an earlier fault"
+        )
 
     def _episode(self, column: str, nic: int, healthy: Sequence[float]) -> Episode:
         made, fault = Episode(), COLUMNS[column].fault

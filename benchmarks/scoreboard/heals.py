@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.harness import Result, describe, finish, in_words, parser, table
-from benchmarks.rigs.steps import differences
+from benchmarks.rigs.steps import Program, differences
 from benchmarks.rigs.training import lacking
 from benchmarks.scoreboard.board import COLUMNS, LAYOUTS, NETWORKS, OWN_KERNELS, ROWS, Setup
 from benchmarks.scoreboard.episodes import FAULTS, RATE, Course, on_nccl, under_faults
@@ -45,7 +45,7 @@ class Verdict:
 
     healed_after: int | None  # steps
     back_after: int | None
-    same_bits: bool
+    same_values: bool
     left_early: bool  # the load had moved before any fault
     words: list[str]
 
@@ -59,7 +59,7 @@ class Verdict:
 
     @property
     def passes(self) -> bool:
-        return self.healed and self.back and self.same_bits and not self.left_early
+        return self.healed and self.back and self.same_values and not self.left_early
 
 
 def _left_early(ours: Course, nccl: Course) -> bool:
@@ -68,21 +68,24 @@ def _left_early(ours: Course, nccl: Course) -> bool:
     return padded * ours.shares[ours.nic] < RELIEVED * nccl.shares[ours.nic]
 
 
-def verdict_of(column: str, ours: Course | None, nccl: Course | None, tolerance: float = 0) -> Verdict | None:
+def verdict_of(
+    column: str, ours: Course | None, nccl: Course | None, on_own_kernels: Program | None = None
+) -> Verdict | None:
     """Returns None if a measurement is missing.
 
-    A `tolerance` of the values is for a job on our kernels, whose healthy shares need not be NCCL's either.
+    `on_own_kernels`: the program, if it ran on ours. Its values then need only be close to NCCL's, and its healthy shares
+    are its own.
     """
     if not ours or not nccl or column not in ours.episodes or len(nccl.steps) < len(ours.steps):
         return None
-    episode, healthy = ours.episodes[column], (ours if tolerance else nccl).shares[ours.nic]
+    episode, healthy = ours.episodes[column], (ours if on_own_kernels else nccl).shares[ours.nic]
     limit = healed_share(COLUMNS[column].fault, len(nccl.shares), healthy)
     healed, back = steps_until_relieved(episode.under.shares, limit), steps_until_back(episode.after.shares, healthy)
-    same_bits = not differences(ours.steps, nccl.steps, tolerance)
+    same_values = not differences(ours.steps, nccl.steps, on_own_kernels.tolerance if on_own_kernels else 0)
     shares, times = episode.under.shares, episode.under.times
     words = [
         *((episode.failure or "NEVER") if steps is None else f"{steps} steps" for steps in (healed, back)),
-        "OTHER" if not same_bits else "close" if tolerance else "same",
+        "OTHER" if not same_values else "close" if on_own_kernels else "same",
         f"{healthy:.1%}",
         f"{limit:.1%}",
         f"{median(shares[-HEALED_STEPS:]):.1%}" if shares else "-",
@@ -92,7 +95,7 @@ def verdict_of(column: str, ours: Course | None, nccl: Course | None, tolerance:
         "CPU" if ours.saturated > MOST_SATURATED else "",
         f"{ours.own_kernels:.0%}",
     ]
-    return Verdict(healed, back, same_bits, not tolerance and _left_early(ours, nccl), words)
+    return Verdict(healed, back, same_values, not on_own_kernels and _left_early(ours, nccl), words)
 
 
 def _key_of(stack: str) -> str:
@@ -101,7 +104,7 @@ def _key_of(stack: str) -> str:
 
 def _stored_verdict(store: Store, stack: str, row: str, column: str) -> Verdict | None:
     ours, nccl = (store.load(row, what, Course) for what in (_key_of(stack), NCCL))
-    return verdict_of(column, ours, nccl, ROWS[row].program.tolerance if stack in OWN_KERNELS else 0)
+    return verdict_of(column, ours, nccl, ROWS[row].program if stack in OWN_KERNELS else None)
 
 
 def tell(name: str, course: Course) -> None:
@@ -158,8 +161,10 @@ def results_of(cells: Mapping[str, Verdict | None], stack: str) -> list[Result]:
         "not healed": sum(not cell.healed for cell in judged),
         "the load had moved while healthy": sum(cell.left_early for cell in judged),
         "not back": sum(not cell.back for cell in judged),
-        f"{values} than a healthy job on NCCL": sum(not cell.same_bits for cell in judged),
+        f"{values} than a healthy job on NCCL": sum(not cell.same_values for cell in judged),
     }
+    if stack in OWN_KERNELS:  # there is nothing to compare their healthy shares with
+        del counts["the load had moved while healthy"]
     return [Result(f"{name}, of {len(cells)}", count, 0, "cells") for name, count in counts.items()]
 
 

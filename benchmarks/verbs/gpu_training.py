@@ -69,7 +69,7 @@ def gpu_training(quick: bool) -> Iterator[Result]:
     faults, setup, log = ["tenth"] if quick else FAULTS, _OnSoftRoce(), Path(os.devnull)
     try:
         nccl = dict(on_nccl({ROW: heals.SPARE_STEPS + heals.STEPS_OF_FAULT * len(faults)}, setup, log))
-        [(_, ours)] = under_faults(nccl, faults, setup, _PATIENCE, log)
+        [(_, ours)] = under_faults(nccl, faults, "theseus", setup, _PATIENCE, log)
         heals.tell(ROW, ours)
         if len(ours.steps) > len(nccl[ROW].steps):
             nccl = dict(on_nccl({ROW: len(ours.steps)}, setup, log))
@@ -77,4 +77,4 @@ def gpu_training(quick: bool) -> Iterator[Result]:
         raise JobError(f"heals: {error}") from error
     cells = {f"{ROW}, {fault}": heals.verdict_of(fault, ours, nccl[ROW]) for fault in faults}
     print(table(heals.HEADERS, heals.lines_of(cells)), flush=True)
-    yield from heals.results_of(cells)
+    yield from heals.results_of(cells, "theseus")

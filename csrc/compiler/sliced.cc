@@ -36,7 +36,7 @@ bool keeps_its_steps(const std::string& name, Collective collective) {
 }
 
 // Divides each step into as many as its busiest connection has messages. What one rank folds stays together.
-void put_in_lockstep(Algorithm& algorithm) {
+void divide_steps(Algorithm& algorithm) {
   const auto arrival = [](const Transfer& each) { return std::tuple(each.step, each.chunk, each.dst); };
   std::ranges::stable_sort(algorithm.transfers, {}, arrival);
   std::map<std::tuple<int, int, int>, int> first_free;  // step, by connection
@@ -54,19 +54,20 @@ void put_in_lockstep(Algorithm& algorithm) {
     end = std::max(end, step + 1);
     begin += std::ssize(fold);
   }
-  algorithm.lockstep = true;
+  algorithm.sends_first = true;
 }
 
 }  // namespace
 
-// A separable algorithm brings its own order, since HPDS needs the transfers of all ranks.
+// A separable algorithm brings its own order, since HPDS needs the transfers of all ranks. So does one
+// that keeps its steps.
 Result<Plan> compile_sliced(const std::string& name, Collective collective, const Topology& topology, int root,
                             int rank) {
   const bool one_host = summary_of(topology).hosts == 1;
   Result<Algorithm> built = build(name, collective, topology, root, one_host ? kAllRanks : rank);
   if (!built.ok()) return built.status();
-  if (!one_host && keeps_its_steps(name, collective)) put_in_lockstep(*built);
-  const bool in_own_order = (built->separable || built->lockstep) && !one_host;
+  if (!one_host && keeps_its_steps(name, collective)) divide_steps(*built);
+  const bool in_own_order = (built->separable || built->sends_first) && !one_host;
   Result<Plan> plan =
       in_own_order ? lower(*built, topology, rank, /*single=*/true) : compile(*built, topology, kSlicedPlans, rank);
   if (plan.ok())

@@ -86,6 +86,8 @@ class Links final : public PortSource {
   }
   // How often a call that uses the network polls in vain before it sleeps.
   int network_spins() const { return network_->empty_polls(); }
+  // Whether each such poll is a system call, as it is not over RDMA.
+  bool polls_sockets() const { return !network_->registers_memory(); }
   // Sleeps a short while, until something may have moved; `ready` is asked once more before. `waited_ns`: how long the
   // caller has found nothing so far.
   template <class Ready>

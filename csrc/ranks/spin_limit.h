@@ -1,4 +1,4 @@
-// How often one wait polls the network in vain before it sleeps. Pure.
+// How often one wait polls sockets in vain before it sleeps. Pure.
 #pragma once
 
 #include <algorithm>

@@ -114,11 +114,9 @@ class WaitLoop {
   bool spin() {
     const Team& team = waiter_.team_;
     ++empty_polls_;
-    if (team.uses_network()) {
-      if (!network_limit_.allows(empty_polls_, std::min(waiter_.spins_, team.links->network_spins()))) return false;
-    } else if (empty_polls_ >= waiter_.spins_) {
-      return false;
-    }
+    const int limit = team.uses_network() ? std::min(waiter_.spins_, team.links->network_spins()) : waiter_.spins_;
+    const bool polls_sockets = team.uses_network() && team.links->polls_sockets();
+    if (polls_sockets ? !socket_limit_.allows(empty_polls_, limit) : empty_polls_ >= limit) return false;
     if (empty_polls_ <= kSpinsWithoutPause) return true;
 #if defined(__x86_64__) || defined(__i386__)
     __builtin_ia32_pause();
@@ -152,7 +150,7 @@ class WaitLoop {
   void end_waiting();
 
   Waiter& waiter_;
-  SpinLimit network_limit_;
+  SpinLimit socket_limit_;
   int empty_polls_ = 0;  // since the last progress, as is the next
   uint64_t yielding_since_ = 0;
   uint64_t waiting_since_ = 0;

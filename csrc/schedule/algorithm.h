@@ -47,9 +47,9 @@ struct Algorithm {
   // sending ranks; no instructions are fused, and no rank sends and receives a chunk in the same step.
   bool separable = false;
   int rank = kAllRanks;  // of a separable algorithm: `transfers` holds only those from and to this rank
-  // These two say of a separable algorithm what one rank's transfers do not show.
-  bool lockstep = false;         // no connection has more than two messages in one step
-  int most_far_connections = 0;  // no rank has more with other hosts
+  // No connection has more than two messages in one step, so a single TB may do a step's sends before its receives.
+  bool sends_first = false;
+  int most_far_connections = 0;  // of a separable algorithm: no rank has more with other hosts
 };
 
 }  // namespace theseus

@@ -23,7 +23,7 @@ REPLICAS, VICTIM = 4, 2
 SLOW_HOST, SLOW_NIC, FRACTION = 1, 2, 0.1
 STEPS_WITHOUT_VICTIM = 2  # before it is started again, which takes further steps
 # The agents begin their proof of a slow NIC anew when a host leaves or joins, so the kill waits for that proof.
-MOST_STEPS_FOR_PROOF = 150
+PROOF_SECONDS = 120
 LIGHTHOUSE_PORT = 29510
 # torchft's coordinator. It gives a replica up after 3 s without a heartbeat.
 LIGHTHOUSE = f"""
@@ -51,7 +51,7 @@ class Training:
         self._steps = {REPLICAS: 0, REPLICAS - 1: 0}  # by the number of replicas
         self._last_step = time.monotonic()
         self._slow_nic = f"NIC {bed.shape.interfaces()[SLOW_NIC]} of host {bed.shape.host_name(SLOW_HOST)} "
-        self._proof_steps_left = MOST_STEPS_FOR_PROOF
+        self._proof_deadline: float | None = None  # while the slow NIC awaits its name
         self._more_steps = options.output / "more_steps"
         self._more_steps.write_text("")
         self.weights: dict[int, str] = {}
@@ -89,7 +89,7 @@ class Training:
         if line.startswith("theseus:"):
             print(f"  {line}", flush=True)
             if self._slow_nic in line:
-                self._proof_steps_left = 0
+                self._proof_deadline = None
         elif line.startswith("weights "):
             self.weights[replica] = line.split()[1]
         elif replica == 0 and (step := re.fullmatch(r"step \d+ replicas (\d+) loss \S+", line)):
@@ -101,14 +101,16 @@ class Training:
         full, third = self._steps[REPLICAS], self._options.steps // 3
         if replicas < REPLICAS and full < 2 * third:
             return  # the last replica is still starting
-        if full + 1 == 2 * third and self._proof_steps_left:
-            self._proof_steps_left -= 1
+        if full + 1 == 2 * third and self._proof_deadline is not None:
+            if time.monotonic() > self._proof_deadline:
+                raise TimeoutError(f"the agents have not named {self._slow_nic}within {PROOF_SECONDS} s")
             with self._more_steps.open("a") as file:  # a third of the steps before any replica can end
                 print(file=file)
             return
         self._steps[replicas] += 1
         if (replicas, self._steps[replicas]) == (REPLICAS, third):
             self._bed.cap(SLOW_HOST, SLOW_NIC, FRACTION)
+            self._proof_deadline = time.monotonic() + PROOF_SECONDS
             print(f"NIC {SLOW_NIC} of host {SLOW_HOST} now runs at {FRACTION:.0%} of its speed")
         elif (replicas, self._steps[replicas]) == (REPLICAS, 2 * third):
             victim = self._replicas.pop(VICTIM)

@@ -78,6 +78,7 @@ TEST(DISABLED_GpuHostsHealed, RelaysGiveTheReferencesResult) {
       const size_t blocks = collective == Collective::AllReduce ? 2 : kRanks;
       const uint64_t if_healthy = blocks * kCount * sizeof(int32_t) * (kHosts - 1) / kRanks;
       EXPECT_TRUE(rank != kSlowRank || sent < if_healthy / 3) << sent << " bytes of " << if_healthy;
+      EXPECT_TRUE(rank != kSlowRank + 1 || sent > if_healthy) << sent << " bytes of " << if_healthy;
     }
     EXPECT_OK(Communicator::destroy(&communicator));
   });

@@ -6,6 +6,9 @@
 #include <time.h>
 #include <unistd.h>
 
+#include <chrono>
+#include <thread>
+
 namespace theseus {
 namespace {
 
@@ -22,11 +25,13 @@ bool has_membarrier() {
 #endif
 
 // In a process with threads, registering waits for an RCU grace period, which takes 10 ms or more. It is therefore left
-// to the first newcomer, and most processes never have one.
+// to the first newcomer, and most processes never have one. The owner's next call waits for it too, once in a process.
 void fence_all_threads() {
   if (membarrier(MEMBARRIER_CMD_PRIVATE_EXPEDITED) == 0) return;
   membarrier(MEMBARRIER_CMD_REGISTER_PRIVATE_EXPEDITED);
-  membarrier(MEMBARRIER_CMD_PRIVATE_EXPEDITED);
+  if (membarrier(MEMBARRIER_CMD_PRIVATE_EXPEDITED) == 0 || membarrier(MEMBARRIER_CMD_GLOBAL) == 0) return;
+  // A sandbox has refused what it had offered. The owner's store leaves its core in far less time than this.
+  std::this_thread::sleep_for(std::chrono::milliseconds(20));
 }
 
 constexpr int kYields = 100;

@@ -10,8 +10,8 @@
 // connection carries at most one message per step and a fused send follows its receive by exactly one step; there the
 // order (micro-batch, step of the receive, chunk) holds with 2 slots or more.
 //
-// With `single`, one TB has all instructions in the first of these orders, and none is fused. In an algorithm that
-// declares itself lockstep, the order is (micro-batch, step, send before receive, chunk): with 2 slots or more, a
+// With `single`, one TB has all instructions in the first of these orders, and none is fused. With
+// Algorithm::sends_first, the order is (micro-batch, step, send before receive, chunk): with 2 slots or more, a
 // send then waits only for the slot of an earlier step.
 #pragma once
 

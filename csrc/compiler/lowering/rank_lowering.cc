@@ -308,7 +308,7 @@ void RankLowering::order_instructions() {
     const bool is_send = draft.kind == Kind::Send;
     const int64_t step = fusable && is_send ? draft.step - 1 : draft.step;
     const int late = single_ && draft.kind == Kind::Local ? -1 : is_send == fusable ? 1 : 0;
-    return std::tuple(step, single_ && grouped_.lockstep && late > 0, draft.chunk, late);
+    return std::tuple(step, single_ && grouped_.sends_first && late > 0, draft.chunk, late);
   };
   for (size_t i = 0; i < drafts_.size(); ++i) {
     if (!drafts_[i].dead) programs_[static_cast<size_t>(drafts_[i].tb)].push_back(static_cast<int32_t>(i));

@@ -127,7 +127,7 @@ Result<ChunkedTransfers> chunk_transfers(const Algorithm& algorithm, const Topol
   grouped.rails = topology.all_rails();
   grouped.tree_order = topology.fixed_order == FixedOrder::Tree;
   grouped.separable = algorithm.separable;
-  grouped.lockstep = algorithm.lockstep;
+  grouped.sends_first = algorithm.sends_first;
   group_by_chunk(algorithm, grouped);
   for (Transfer& t : grouped.transfers) {
     const bool same_host =

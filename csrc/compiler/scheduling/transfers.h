@@ -18,9 +18,9 @@ struct ChunkedTransfers {
   std::vector<Transfer> transfers;
   std::vector<int32_t> first;
   bool several_hosts = false;
-  bool tree_order = false;  // FixedOrder::Tree
-  bool separable = false;   // Algorithm::separable
-  bool lockstep = false;    // likewise
+  bool tree_order = false;   // FixedOrder::Tree
+  bool separable = false;    // Algorithm::separable
+  bool sends_first = false;  // likewise
   // The rest is known after classify().
   // Lockstep (at most one message per step on every connection), with chunks that are passed on, between hosts. On one
   // host there is nothing to gain: there a Send can pass a reference, which a fused instruction cannot.

@@ -155,7 +155,7 @@ def test_a_chain_between_hosts_has_the_networks_latency() -> None:
     assert (chain.remote_hops, chain.kernel.remote_relays) == (3, 3)
 
 
-def test_nccl_gets_the_protocols_that_it_chooses_on_the_papers_testbed() -> None:
+def test_the_protocols_that_the_papers_gains_assume_for_nccl() -> None:
     def protocols(hosts: int, gpus: int) -> list[str]:
         cluster = steady_gains.testbed(hosts, gpus)
         calls = [(each, steady_gains.size_of(each, cluster)) for each in steady_gains.COLLECTIVES]

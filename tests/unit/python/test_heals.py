@@ -73,19 +73,26 @@ def test_a_job_that_moves_its_load(load, expected):
 
 def test_every_step_needs_the_bits_of_nccl():
     course = course_of(lambda speeds: speeds[-1])
-    assert verdict_of("half", course, NCCL).same_bits
+    assert verdict_of("half", course, NCCL).same_values
     assert verdict_of("half", course, replace(NCCL, steps=course.steps[:-1])) is None
     course.steps[-1] = replace(course.steps[-1], norm=1 + 2**-23)
-    assert not verdict_of("half", course, NCCL).same_bits
+    assert not verdict_of("half", course, NCCL).same_values
 
 
 def test_a_job_on_our_kernels_is_judged_by_its_own_shares_and_within_a_tolerance():
     course = Driver(ScriptedJob(lambda speeds: 0.75 * speeds[-1]), Program("ddp"), patience=60).through(FAULTS, None)
     course.steps[-1] = replace(course.steps[-1], norm=1 + 2**-23)
     assert course.own_kernels == 0.25
-    assert verdict_of("half", course, NCCL, 1e-4).passes and not verdict_of("half", course, NCCL).back
+    assert verdict_of("half", course, NCCL, Program("ddp")).passes and not verdict_of("half", course, NCCL).back
     course.steps[-1] = replace(course.steps[-1], norm=1.001)
-    assert not verdict_of("half", course, NCCL, 1e-4).passes
+    assert not verdict_of("half", course, NCCL, Program("ddp")).passes
+
+
+def test_a_job_on_our_kernels_that_keeps_an_earlier_fault_is_refused():
+    job = ScriptedJob(lambda speeds: 1)
+    job.reports_a_slow_nic = lambda: True
+    with pytest.raises(JobError, match="still takes a NIC for slow"):
+        Driver(job, Program("ddp"), patience=60).through(FAULTS, None)
 
 
 @pytest.mark.parametrize(("nccl_load", "has_left"), [(0.5, False), (0.875, True)], ids=["padding", "a detour"])

@@ -78,8 +78,11 @@ class RailRingBuilder {
       const RingHop hop = timetable_.hop_from(stop);
       const int next_home = lanes_.rank_of(timetable_.host_after(stop.host, 1), stop.column);
       const Message far{hop.from, hop.to, hop.rail, hop.from != home || hop.to != next_home};
-      // What arrives in one step is one fold.
-      reduces_&& sent_on == handed_out ? messages.push_back(far) : add({far}, chunk, sent_on);
+      if (reduces_ && sent_on == handed_out) {
+        messages.push_back(far);  // what arrives in one step is one fold
+      } else {
+        add({far}, chunk, sent_on);
+      }
     }
     add(messages, chunk, handed_out);
   }
@@ -172,7 +175,7 @@ Result<Algorithm> rail_rings(std::string_view arguments, Collective collective, 
                    .transfers = transfers_of(collective, fabric, lanes, passes_taken, rank),
                    .separable = true,
                    .rank = rank,
-                   .lockstep = true,
+                   .sends_first = true,
                    .most_far_connections = lanes.most_connections()};
 }
 
