@@ -12,6 +12,7 @@
 
 #include "base/result.h"
 #include "base/types.h"
+#include "kernels/copy.h"
 
 namespace theseus {
 
@@ -111,6 +112,8 @@ class SendPort : public Port {
   virtual void set_load(float /*load*/) {}
   // Memory for one message of up to `bytes` (<= slot_bytes()), or null while all slots are taken.
   virtual void* acquire(size_t bytes) = 0;
+  // Copies a message into what acquire() has returned.
+  virtual void fill(void* room, const void* data, size_t bytes) { copy_bytes(room, data, bytes); }
   // Publishes what acquire() returned. No message of the peer is released between the two calls.
   virtual void commit(size_t bytes) = 0;
   // The same for a message that other ports are to share().

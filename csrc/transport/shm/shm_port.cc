@@ -7,6 +7,8 @@
 #include <numeric>
 #include <utility>
 
+#include "base/clock.h"
+#include "kernels/copy.h"
 #include "transport/shm/shared_memory.h"
 
 namespace theseus {
@@ -68,6 +70,15 @@ void ShmSendPort::publish(size_t bytes, MessageKind kind) {
 void* ShmSendPort::acquire_place(size_t bytes) {
   if (bytes <= kCellBytes) return free_since(cell_tickets_[cell_]) ? cells_ + cell_ * kCellBytes : nullptr;
   return reclaim(entry_) ? memory_[ring_[entry_]] : nullptr;
+}
+
+// A slot that trade() has brought is in this core's cache already.
+void ShmSendPort::fill(void* room, const void* data, size_t bytes) {
+  if (bytes < StoreChoice::kSmallest || cached_ > 0) return copy_bytes(room, data, bytes);
+  const StoreChoice::Pick pick = stores_.next();
+  const uint64_t begun_ns = pick.timed ? now_ns() : 0;
+  pick.streams ? copy_streaming(room, data, bytes) : copy_bytes(room, data, bytes);
+  if (pick.timed) stores_.record(now_ns() - begun_ns, bytes);
 }
 
 // A slot is free once its last message has been released; a shared slot, by all its readers.

@@ -17,6 +17,7 @@
 #include "transport/port.h"
 #include "transport/shm/doorbell.h"
 #include "transport/shm/segment.h"
+#include "transport/shm/store_choice.h"
 
 namespace theseus {
 
@@ -58,6 +59,7 @@ class ShmSendPort final : public SendPort {
     if (posted_ - released_seen_ >= kLines && !credit()) return nullptr;
     return bytes <= kInlineBytes ? control_.lines[position_].payload : acquire_place(bytes);
   }
+  void fill(void* room, const void* data, size_t bytes) override;
   void commit(size_t bytes) override {
     if (bytes <= kInlineBytes) return publish(bytes, MessageKind::Copied);
     commit_place(bytes, bytes >= kSmallestTraded);
@@ -134,6 +136,7 @@ class ShmSendPort final : public SendPort {
   uint32_t pinned_ = 0;             // bit per entry that has pins
   std::vector<Pin> pins_[kMaxSlots];
   ReferencePolicy policy_;
+  StoreChoice stores_;
 };
 
 class ShmRecvPort final : public RecvPort {

@@ -232,7 +232,7 @@ bool Execution::send(const Step& step, BlockState& state) {
   if (scales) {
     shape_->scale(slot, source, range.length, binding_.scalar);
   } else {
-    copy_bytes(slot, source, bytes);
+    step.send->fill(slot, source, bytes);
   }
   copy == nullptr ? step.send->commit(bytes) : step.send->commit_to_share(bytes);
   if (copy != nullptr) *copy = {step.send, step.send->posted(), state.micro_batch};

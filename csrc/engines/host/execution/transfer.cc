@@ -60,7 +60,7 @@ bool SendTransfer::post(size_t bytes, size_t next_rail) {
   } else {
     void* const slot = port_->acquire(bytes);
     if (slot == nullptr) return false;
-    copy_bytes(slot, data_ + offset_, bytes);
+    port_->fill(slot, data_ + offset_, bytes);
     port_->commit(bytes);
   }
   begun_ = true;
