@@ -101,27 +101,25 @@ class Driver:
         The NICs' healthy shares are those of `nccl`, or without it the job's own.
         """
         before = self._job.kernel_counts()
-        if nccl is None:
-            self._outlast_earlier_fault()
         course = self.healthy(_HEALTHY_STEPS)
         shares = (nccl or course).shares
         course.nic = used_nic(shares)
         for column in faults:
             if self.is_sound:
                 course.episodes[column] = self._episode(column, course.nic, shares)
+        if nccl is None and self.is_sound and not self._forgets_the_fault():
+            course.episodes[faults[-1]].failure, self.is_sound = "still slow", False
         own, launched = (now - then for now, then in zip(self._job.kernel_counts(), before, strict=True))
         course.own_kernels = own / max(launched, 1)
         return replace(course, steps=self._job.steps(self._program), saturated=self._load.share())
 
-    def _outlast_earlier_fault(self) -> None:
-        """A new communicator avoids a NIC that the job still takes for slow, which would skew its healthy shares."""
+    def _forgets_the_fault(self) -> bool:
+        """The next program would avoid a NIC that the job still takes for slow, which would skew its healthy shares."""
         for _ in range(LONGEST_RETURN):
             if not self._job.reports_a_slow_nic():
-                return
+                return True
             self._advance_healthy(1)
-        raise JobError(
-            f"{self._program.name} still takes a NIC for slow, {LONGEST_RETURN} steps after an earlier fault"
-        )
+        return not self._job.reports_a_slow_nic()
 
     def _episode(self, column: str, nic: int, healthy: Sequence[float]) -> Episode:
         made, fault = Episode(), COLUMNS[column].fault

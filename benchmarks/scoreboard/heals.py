@@ -73,14 +73,15 @@ def verdict_of(
 ) -> Verdict | None:
     """Returns None if a measurement is missing.
 
-    `on_own_kernels`: the program, if it ran on ours. Its values then need only be close to NCCL's, and its healthy shares
-    are its own.
+    `on_own_kernels`: the program, if it ran on ours. Its values then need only be close to NCCL's, and its healthy
+    shares are its own.
     """
     if not ours or not nccl or column not in ours.episodes or len(nccl.steps) < len(ours.steps):
         return None
     episode, healthy = ours.episodes[column], (ours if on_own_kernels else nccl).shares[ours.nic]
     limit = healed_share(COLUMNS[column].fault, len(nccl.shares), healthy)
     healed, back = steps_until_relieved(episode.under.shares, limit), steps_until_back(episode.after.shares, healthy)
+    back = None if episode.failure else back
     same_values = not differences(ours.steps, nccl.steps, on_own_kernels.tolerance if on_own_kernels else 0)
     shares, times = episode.under.shares, episode.under.times
     words = [

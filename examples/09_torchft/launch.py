@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import re
 import secrets
 import subprocess
@@ -51,7 +52,7 @@ class Training:
         self._steps = {REPLICAS: 0, REPLICAS - 1: 0}  # by the number of replicas
         self._last_step = time.monotonic()
         self._slow_nic = f"NIC {bed.shape.interfaces()[SLOW_NIC]} of host {bed.shape.host_name(SLOW_HOST)} "
-        self._proof_deadline: float | None = None  # while the slow NIC awaits its name
+        self._is_named, self._proof_deadline = False, math.inf
         self._more_steps = options.output / "more_steps"
         self._more_steps.write_text("")
         self.weights: dict[int, str] = {}
@@ -88,8 +89,7 @@ class Training:
             print(line, file=log)
         if line.startswith("theseus:"):
             print(f"  {line}", flush=True)
-            if self._slow_nic in line:
-                self._proof_deadline = None
+            self._is_named |= self._slow_nic in line
         elif line.startswith("weights "):
             self.weights[replica] = line.split()[1]
         elif replica == 0 and (step := re.fullmatch(r"step \d+ replicas (\d+) loss \S+", line)):
@@ -101,7 +101,7 @@ class Training:
         full, third = self._steps[REPLICAS], self._options.steps // 3
         if replicas < REPLICAS and full < 2 * third:
             return  # the last replica is still starting
-        if full + 1 == 2 * third and self._proof_deadline is not None:
+        if full + 1 == 2 * third and not self._is_named:
             if time.monotonic() > self._proof_deadline:
                 raise TimeoutError(f"the agents have not named {self._slow_nic}within {PROOF_SECONDS} s")
             with self._more_steps.open("a") as file:  # a third of the steps before any replica can end

@@ -118,7 +118,7 @@ void ShmSendPort::commit_place(size_t bytes, bool may_trade) {
     publish(bytes, MessageKind::Copied);
     if (cached_ > 0) {
       --cached_;
-    } else {
+    } else if (bytes < StoreChoice::kSmallest || !stores_.streams()) {
       claim(memory_[ring_[entry_]], bytes);
     }
   }

@@ -25,13 +25,16 @@ class StoreChoice {
     const uint32_t trial = messages_++ % kPeriod - kFirstTrial;
     if (trial >= kTrials) return {streams_, false};
     if (trial == 0) least_.fill(UINT64_MAX);
-    return {trial % 2 == 1, true};
+    return {trial >= kTrials / 2, true};
   }
+  bool streams() const { return streams_; }
 
-  // The least time of each way counts, since an interrupt only adds to one.
+  // Each way gets two messages in a row, as long and short ones may alternate. The lesser time counts, since an
+  // interrupt only adds to one.
   void record(uint64_t nanoseconds, size_t bytes) {
     const uint32_t trial = (messages_ - 1) % kPeriod - kFirstTrial;
-    least_[trial % 2] = std::min(least_[trial % 2], (nanoseconds << 20) / bytes);
+    uint64_t& least = least_[trial >= kTrials / 2 ? 1 : 0];
+    least = std::min(least, (nanoseconds << 20) / bytes);
     // Streaming must win clearly, as the receiver then reads from memory.
     if (trial + 1 == kTrials) streams_ = 2 * least_[1] < least_[0];
   }

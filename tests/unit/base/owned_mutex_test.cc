@@ -76,7 +76,8 @@ void exit_with_zero_if_only_a_newcomer_registers() {
 
 // The registration would add an RCU grace period to every program's first call.
 TEST(OwnedMutex, RegistersForMembarrierOnlyWhenASecondThreadLocks) {
-  if (syscall(SYS_membarrier, MEMBARRIER_CMD_QUERY, 0, 0) <= 0) GTEST_SKIP() << "this kernel has no membarrier";
+  if (syscall(SYS_membarrier, MEMBARRIER_CMD_QUERY, 0, 0) <= 0)
+    GTEST_SKIP() << "no membarrier: use a kernel that has it";
   GTEST_FLAG_SET(death_test_style, "threadsafe");  // a new process, which no other test has registered
   EXPECT_EXIT(exit_with_zero_if_only_a_newcomer_registers(), testing::ExitedWithCode(0), "");
 }

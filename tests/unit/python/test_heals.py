@@ -88,11 +88,12 @@ def test_a_job_on_our_kernels_is_judged_by_its_own_shares_and_within_a_tolerance
     assert not verdict_of("half", course, NCCL, Program("ddp")).passes
 
 
-def test_a_job_on_our_kernels_that_keeps_an_earlier_fault_is_refused():
-    job = ScriptedJob(lambda speeds: 1)
+def test_a_job_on_our_kernels_is_not_back_while_it_takes_the_nic_for_slow():
+    job = ScriptedJob(lambda speeds: speeds[-1])
     job.reports_a_slow_nic = lambda: True
-    with pytest.raises(JobError, match="still takes a NIC for slow"):
-        Driver(job, Program("ddp"), patience=60).through(FAULTS, None)
+    driver = Driver(job, Program("ddp"), patience=60)
+    verdict = verdict_of("tenth", driver.through(["tenth"], None), NCCL, Program("ddp"))
+    assert verdict.words[:2] == ["0 steps", "still slow"] and not verdict.passes and not driver.is_sound
 
 
 @pytest.mark.parametrize(("nccl_load", "has_left"), [(0.5, False), (0.875, True)], ids=["padding", "a detour"])

@@ -66,6 +66,25 @@ bool equals(const Message& message, const std::vector<uint8_t>& bytes) {
   return message.bytes == bytes.size() && (bytes.empty() || std::memcmp(message.data, bytes.data(), bytes.size()) == 0);
 }
 
+// Some of the first messages are written past the caches, to time that.
+TEST(ShmPort, LongMessagesArriveWholeHoweverTheyAreStored) {
+  const auto segments = make_segments(geometry_of(2, kMaxSlots, 2 * StoreChoice::kSmallest));
+  ShmSendPort send(*segments[0], 0, 0, 1, {});
+  ShmRecvPort recv(*segments[1], 0, 0, 1);
+  const SignatureTag tag = tag_of(5, 3);
+  send.set_tag(tag);
+  for (size_t index = 0; index < 40; ++index) {
+    std::vector<uint8_t> bytes(StoreChoice::kSmallest + index);
+    for (size_t at = 0; at < bytes.size(); ++at) bytes[at] = static_cast<uint8_t>((at + index) % 251);
+    void* const slot = send.acquire(bytes.size());
+    ASSERT_NE(slot, nullptr);
+    send.fill(slot, bytes.data(), bytes.size());
+    send.commit(bytes.size());
+    ASSERT_TRUE(recv.peek() != nullptr && equals(*recv.peek(), bytes)) << index;
+    recv.release();
+  }
+}
+
 // Receives `messages` messages, asleep while there is none; the index of the first wrong one, or `messages`.
 uint64_t receive_all(Segment& segment, ShmRecvPort& port, uint64_t messages) {
   for (uint64_t index = 0; index < messages; ++index) {

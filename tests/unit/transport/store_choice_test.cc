@@ -36,5 +36,15 @@ TEST(StoreChoice, StreamsOnlyForAClearGain) {
   EXPECT_EQ(streamed_among_messages(choice, 5'000, 3'000), 2);
 }
 
+TEST(StoreChoice, ComparesMessagesOfAnySizeByTheByte) {
+  StoreChoice choice;
+  for (int message = 0; message < kMessages; ++message) {
+    const StoreChoice::Pick pick = choice.next();
+    const size_t bytes = pick.streams ? 16 << 10 : 128 << 10;
+    if (pick.timed) choice.record(bytes / 16, bytes);
+  }
+  EXPECT_FALSE(choice.streams());
+}
+
 }  // namespace
 }  // namespace theseus::store_choice_test

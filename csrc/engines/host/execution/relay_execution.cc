@@ -101,7 +101,7 @@ bool RelayExecution::forward(size_t number) {
     piece.out->set_tag(*piece.tag);
     void* const slot = piece.out->acquire(piece.bytes);
     if (slot == nullptr) return false;
-    copy_bytes(slot, data, piece.bytes);
+    piece.out->fill(slot, data, piece.bytes);
     piece.out->commit(piece.bytes);
     ++piece.out_turns->next;
   }
