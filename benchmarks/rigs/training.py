@@ -155,11 +155,6 @@ class Training(Cluster):
                 return Summary(read(newest_record(folder, "")))
         return None
 
-    def reports_a_slow_nic(self) -> bool:
-        """Whether the report calls a NIC slow now."""
-        report = self.report()
-        return report is not None and any(map(report.is_slow, report.faults))
-
     def final_report(self, program: Program) -> Summary:
         """Ends the job, and returns the report of its whole record. Raises AssertionError."""
         self.stop(program)

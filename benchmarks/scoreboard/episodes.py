@@ -107,19 +107,9 @@ class Driver:
         for column in faults:
             if self.is_sound:
                 course.episodes[column] = self._episode(column, course.nic, shares)
-        if nccl is None and self.is_sound and not self._forgets_the_fault():
-            course.episodes[faults[-1]].failure, self.is_sound = "still slow", False
         own, launched = (now - then for now, then in zip(self._job.kernel_counts(), before, strict=True))
         course.own_kernels = own / max(launched, 1)
         return replace(course, steps=self._job.steps(self._program), saturated=self._load.share())
-
-    def _forgets_the_fault(self) -> bool:
-        """The next program would avoid a NIC that the job still takes for slow, which would skew its healthy shares."""
-        for _ in range(LONGEST_RETURN):
-            if not self._job.reports_a_slow_nic():
-                return True
-            self._advance_healthy(1)
-        return not self._job.reports_a_slow_nic()
 
     def _episode(self, column: str, nic: int, healthy: Sequence[float]) -> Episode:
         made, fault = Episode(), COLUMNS[column].fault
@@ -174,6 +164,7 @@ def under_faults(
             for program in programs:
                 driver, nccl = Driver(job, program, patience), left.pop(program.name)
                 yield program.name, driver.through(faults, None if stack in OWN_KERNELS else nccl)
-                if not driver.is_sound:
+                # On our kernels, what is left of this fault's plans would skew the next program's healthy shares.
+                if not driver.is_sound or stack in OWN_KERNELS:
                     break
                 job.stop(program)

@@ -81,7 +81,6 @@ def verdict_of(
     episode, healthy = ours.episodes[column], (ours if on_own_kernels else nccl).shares[ours.nic]
     limit = healed_share(COLUMNS[column].fault, len(nccl.shares), healthy)
     healed, back = steps_until_relieved(episode.under.shares, limit), steps_until_back(episode.after.shares, healthy)
-    back = None if episode.failure else back
     same_values = not differences(ours.steps, nccl.steps, on_own_kernels.tolerance if on_own_kernels else 0)
     shares, times = episode.under.shares, episode.under.times
     words = [

@@ -166,7 +166,7 @@ class _Trial:
         """Returns `phase` with the steps that follow it, until the NIC has its load again and counts as healthy."""
         failure, shares = "", list[float]()
         while not failure and len(shares) < most:
-            if len(shares) >= least and self._is_back(shares) and not self._job.reports_a_slow_nic():
+            if len(shares) >= least and self._is_back(shares) and not self._reports_a_slow_nic():
                 break
             old = self._job.bed.bytes()[HOST]
             failure = self.advance(1, self._patience)
@@ -193,7 +193,11 @@ class _Trial:
         """Whether the job still takes a NIC for slow, by its traffic or by its report."""
         if len(phase.later_shares) == LONGEST_RECOVERY and not self._is_back(phase.later_shares):
             return True
-        return self._job.reports_a_slow_nic()
+        return self._reports_a_slow_nic()
+
+    def _reports_a_slow_nic(self) -> bool:
+        report = self._job.report()
+        return report is not None and any(map(report.is_slow, report.faults))
 
     def _waits(self) -> Counter[int]:
         """Milliseconds by rank."""

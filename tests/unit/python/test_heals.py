@@ -31,9 +31,6 @@ class ScriptedJob:
     def steps(self, _):
         return NCCL.steps[: len(self.speeds)]
 
-    def reports_a_slow_nic(self):
-        return False
-
     def kernel_counts(self):
         return len(self.speeds), 4 * len(self.speeds)
 
@@ -86,14 +83,6 @@ def test_a_job_on_our_kernels_is_judged_by_its_own_shares_and_within_a_tolerance
     assert verdict_of("half", course, NCCL, Program("ddp")).passes and not verdict_of("half", course, NCCL).back
     course.steps[-1] = replace(course.steps[-1], norm=1.001)
     assert not verdict_of("half", course, NCCL, Program("ddp")).passes
-
-
-def test_a_job_on_our_kernels_is_not_back_while_it_takes_the_nic_for_slow():
-    job = ScriptedJob(lambda speeds: speeds[-1])
-    job.reports_a_slow_nic = lambda: True
-    driver = Driver(job, Program("ddp"), patience=60)
-    verdict = verdict_of("tenth", driver.through(["tenth"], None), NCCL, Program("ddp"))
-    assert verdict.words[:2] == ["0 steps", "still slow"] and not verdict.passes and not driver.is_sound
 
 
 @pytest.mark.parametrize(("nccl_load", "has_left"), [(0.5, False), (0.875, True)], ids=["padding", "a detour"])
