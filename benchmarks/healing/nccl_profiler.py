@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness import Result, describe, finish, in_words, parser
+from benchmarks.harness.callgrind import READABLE, costs_in
 from benchmarks.rigs.cluster import WATCHED
 from benchmarks.rigs.real_nccl import SIMPLE, cluster_of, lacking
 
@@ -36,7 +37,7 @@ SPINNING = {"FAKE_YIELD": "0"}  # as on a real machine, the proxy polls without 
 def _count(settings: dict[str, str], calls: int) -> tuple[int, dict[str, tuple[int, int]]]:
     """Returns the proxy's instructions, and the calls and instructions of each of its hooks, with the plugin's."""
     with tempfile.TemporaryDirectory() as folder, cluster_of(2, 1, None) as cluster:
-        flags = "--fair-sched=yes --compress-strings=no --compress-pos=no --toggle-collect=ncclProxyProgress(*"
+        flags = " ".join(["--fair-sched=yes", *READABLE, "--toggle-collect=ncclProxyProgress(*"])
         counted = f'valgrind -q --tool=callgrind --callgrind-out-file={folder}/out $0 "$@"'
         only_rank_0 = ["sh", "-fc", f'[ $RANK = 0 ] || exec "$@"; exec {counted}', flags]
         watched = WATCHED if settings else []
@@ -47,9 +48,10 @@ def _count(settings: dict[str, str], calls: int) -> tuple[int, dict[str, tuple[i
         profile = Path(folder, "out").read_text()
     times: Counter[str] = Counter()
     costs: Counter[str] = Counter()
-    for name, made, taken in re.findall(r"^cfn=ncclProfiler(\w*Proxy\w+)\(.*\ncalls=(\d+).*\n\S+ (\d+)", profile, re.M):
-        times[name] += int(made)
-        costs[name] += int(taken)
+    for _, callee, made, taken in costs_in(profile):
+        if callee and (hook := re.match(r"ncclProfiler(\w*Proxy\w+)\(", callee.name)):
+            times[hook[1]] += made
+            costs[hook[1]] += taken
     total = re.search(r"^(?:totals|summary): (\d+)", profile, re.M)
     if total is None or not costs:
         raise ValueError("the profile lacks NCCL's proxy thread: its library has no symbols")
