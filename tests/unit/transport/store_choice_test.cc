@@ -46,5 +46,17 @@ TEST(StoreChoice, ComparesMessagesOfAnySizeByTheByte) {
   EXPECT_FALSE(choice.streams());
 }
 
+// Both ways are equally fast here, but a fixed cost makes short messages slower by the byte.
+TEST(StoreChoice, IsNotMisledByLongAndShortMessagesInTurn) {
+  for (const int short_ones : {0, 1}) {
+    StoreChoice choice;
+    for (int message = 0; message < kMessages; ++message) {
+      const size_t bytes = message % 2 == short_ones ? 16 << 10 : 128 << 10;
+      if (choice.next().timed) choice.record(10'000 + bytes / 16, bytes);
+    }
+    EXPECT_FALSE(choice.streams()) << short_ones;
+  }
+}
+
 }  // namespace
 }  // namespace theseus::store_choice_test
