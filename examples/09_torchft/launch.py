@@ -24,7 +24,7 @@ REPLICAS, VICTIM = 4, 2
 SLOW_HOST, SLOW_NIC, FRACTION = 1, 2, 0.1
 STEPS_WITHOUT_VICTIM = 2  # before it is started again, which takes further steps
 # The agents begin their proof of a slow NIC anew when a host leaves or joins, so the kill waits for that proof.
-PROOF_SECONDS = 400  # on NICs as slow as these the proof has taken a minute on an idle machine
+PROOF_SECONDS = 400  # with --rate 30mbit, the proof can take a minute on an idle machine
 LIGHTHOUSE_PORT = 29510
 # torchft's coordinator. It gives a replica up after 3 s without a heartbeat.
 LIGHTHOUSE = f"""
