@@ -19,8 +19,10 @@ import time
 from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
+from statistics import median
 
 from benchmarks.harness import Result, describe, finish, format_size, format_time, in_words, parse_size, parser
+from benchmarks.harness.report import quartiles
 from benchmarks.healing.nic_caps import COLLECTIVES, FRACTIONS, HEALTHY, Scenario, allowed_seconds, scenarios
 from benchmarks.healing.nic_job import JobError, NicJob
 from benchmarks.healing.nic_report import LABELS, Measured, bytes_table, draw, slowdown_table
@@ -34,6 +36,8 @@ OWN_FRACTIONS = (1.0, 0.5, 0.1, 0.0)
 OWN_SHAPES = ((2, 4), (4, 2))  # hosts, and ranks and NICs of a host
 HEALTHY_TARGET = 95.0
 TRAINING_TARGET = 1.06
+ROUND_TARGET = 1.1
+LONGEST_SETTLING_SECONDS = 60
 # A run of this many times its healthy time is no longer waited for, and one of half of it is measured once.
 STALL = 16
 HOPELESS = 5
@@ -116,21 +120,28 @@ class Comparison:
             job.cap(scenario.recovering)
             self._settle(variant, job, collectives)
         job.cap(scenario.caps)
-        self._settle(variant, job, collectives)
+        before = self._settle(variant, job, collectives)
         for collective in collectives:
             plan = self._plan(variant, job, scenario, collective)
             run = job.run(collective, self._given.bytes, plan, self._limit(variant, collective))
-            self.measured.add(variant.name, scenario, collective, run)
+            self.measured.add(variant.name, scenario, collective, run, before[collective])
         job.cap(())
 
-    def _settle(self, variant: Variant, job: NicJob, collectives: list[str]) -> None:
-        """Calls that do not count: what adapts, adapts to what it sees."""
-        enough = time.monotonic() + variant.settle_seconds
-        rounds = 0
-        while rounds < variant.settles or (collectives and time.monotonic() < enough):
-            for collective in collectives:
-                job.run(collective, self._given.bytes, None, self._limit(variant, collective))
-            rounds += 1
+    def _settle(self, variant: Variant, job: NicJob, collectives: list[str]) -> dict[str, list[float]]:
+        """Makes calls until the job has adapted and the judge has ended its trials. Returns their seconds."""
+        seconds: dict[str, list[float]] = {collective: [] for collective in collectives}
+        began, size = time.monotonic(), self._given.bytes
+
+        def is_due(collective: str) -> bool:
+            passed = time.monotonic() - began
+            if len(seconds[collective]) < variant.settles or passed < variant.settle_seconds:
+                return True
+            return passed < LONGEST_SETTLING_SECONDS and job.has_trials(collective, size)
+
+        while due := list(filter(is_due, collectives)):
+            for collective in due:
+                seconds[collective].append(job.run(collective, size, None, self._limit(variant, collective)).seconds)
+        return seconds
 
     def _plan(self, variant: Variant, job: NicJob, scenario: Scenario, collective: str) -> str | None:
         if not variant.plans or not scenario.caps:
@@ -174,20 +185,34 @@ def results_of(measured: Measured, given: argparse.Namespace, chosen: list[Scena
             seconds = measured.seconds(name, HEALTHY, collective)
             if seconds is not None and name != GLOO:
                 title = f"{where}{LABELS[collective]}, healthy, {name}"
-                results.append(Result(title, 100 * allowed / seconds, HEALTHY_TARGET, "% of the NICs", at_least=True))
+                spread = quartiles(
+                    [100 * allowed / run.seconds for run in measured.runs[name, HEALTHY.name, collective]]
+                )
+                results.append(Result(title, 100 * allowed / seconds, HEALTHY_TARGET, "% of the NICs", True, spread))
     for name in (GIVEN, ADAPTED):
         for scenario in chosen:
             for collective in given.collectives:
-                target = scenario.target(collective, given.own_nics)
-                slowdown = measured.slowdown(name, scenario, collective)
-                if measured.stalled(name, scenario, collective):
-                    slowdown = float("inf")
-                if target is not None and slowdown is not None:
-                    title = f"{where}{LABELS[collective]}, {scenario.name}, {name}"
-                    ratio = slowdown / measured.floor(scenario, collective)
-                    results.append(
-                        Result(title, ratio, target, "x the floor", spread=measured.spread(name, scenario, collective))
-                    )
+                results += healed_results(measured, (name, scenario, collective), where)
+    return results
+
+
+def healed_results(measured: Measured, case: tuple[str, Scenario, str], where: str) -> list[Result]:
+    """The settled time over the floor, its worst round, and what it has cost to get there."""
+    name, scenario, collective = case
+    target, title = scenario.target(collective), f"{where}{LABELS[collective]}, {scenario.name}, {name}"
+    if target is None:
+        return []
+    if measured.stalled(*case):
+        return [Result(title, float("inf"), target, "x the floor")]
+    if measured.slowdown(*case) is None:
+        return []
+    ratios, lost = measured.over_floor(*case), measured.lost_calls(*case)
+    results = [
+        Result(title, median(ratios), target, "x the floor", spread=quartiles(ratios)),
+        Result(f"{title}: worst round", max(ratios), max(target, ROUND_TARGET), "x the floor"),
+    ]
+    if name == ADAPTED:
+        results.append(Result(f"{title}: lost until settled", median(lost), None, "calls", spread=quartiles(lost)))
     return results
 
 

@@ -39,9 +39,9 @@ class Scenario:
             return 1.0
         return self.caps[0].fraction if len(self.caps) == 1 else None
 
-    def target(self, collective: str, own_nics: bool = False) -> float | None:
+    def target(self, collective: str) -> float | None:
         """Returns how much above the floor an adapted collective may be; None where nothing was set."""
-        if self.single is None or (own_nics and self.caps):
+        if self.single is None:
             return 1.1
         return None if not self.caps or (collective == "all_reduce" and self.single > 0.5) else 1.05
 

@@ -98,6 +98,10 @@ class NicJob:
         answers = self.ask({"do": "explain", "collective": collective, "bytes": size})
         return str(answers[0]["chosen"])
 
+    def has_trials(self, collective: str, size: int) -> bool:
+        """Whether the judge is still comparing plans for such a call."""
+        return bool(self.ask({"do": "explain", "collective": collective, "bytes": size})[0]["has_trials"])
+
     def load(self, name: str, plan: bytes) -> None:
         """Gives all ranks a plan, which runs can name."""
         self.ask({"do": "load", "name": name, "plan": base64.b64encode(plan).decode()})
@@ -118,11 +122,12 @@ class NicJob:
         before = self.bed.bytes()
         begin = time.monotonic()
         answers, stalled = self.ask_or_heal({"do": "go"}, limit)
-        wrong = sum(answer["wrong"] for answer in answers)
+        traffic = _difference(before, self.bed.bytes())
+        wrong = sum(answer["wrong"] for answer in self.ask({"do": "check"}))
         if wrong:
             raise JobError(f"{self.name}: {collective} of {size} bytes: {wrong} elements are wrong")
         seconds = max(answer["end"] for answer in answers) - begin
-        return Run(seconds, stalled, _difference(before, self.bed.bytes()))
+        return Run(seconds, stalled, traffic)
 
     def ask(self, command: dict[str, Any]) -> list[dict[str, Any]]:
         """Tells all ranks something that they answer whatever the caps. Raises JobError."""

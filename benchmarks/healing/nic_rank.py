@@ -1,7 +1,7 @@
 """One rank of a job that runs collectives when told: `nic_rank.py theseus|gloo BYTES`; its control socket is inherited.
 
-A run has two steps, so that preparing is not measured: "prepare" is
-answered when inputs and outputs are set, "go" when the result is there and has been compared with exact integers.
+A run has three steps, so that only the call is measured: "prepare" sets inputs and outputs, "go" makes the call, and
+"check" compares the result with exact integers. A rank that checked at once would take a core from those still running.
 """
 
 from __future__ import annotations
@@ -45,9 +45,10 @@ class Theseus:
         """Takes in a plan that runs can name."""
         self._plans[name] = self._communicator.load_plan(plan)
 
-    def explain(self, collective: str, count: int) -> str:
-        """Returns the algorithm that would run."""
-        return self._communicator.explain(collective, count).chosen
+    def explain(self, collective: str, count: int) -> dict[str, Any]:
+        """Returns the algorithm that would run, and whether calls are still trials."""
+        explained = self._communicator.explain(collective, count)
+        return {"chosen": explained.chosen, "has_trials": explained.settled is False}
 
     def call(self, collective: str, send: Array, recv: Array, plan: str | None) -> None:
         """Runs one collective to its end."""
@@ -73,9 +74,9 @@ class Gloo:
     def load(self, name: str, plan: bytes) -> None:
         raise RuntimeError("gloo runs no plans")
 
-    def explain(self, collective: str, count: int) -> str:
+    def explain(self, collective: str, count: int) -> dict[str, Any]:
         """Returns how calls are made."""
-        return f"{_GLOO_PIECES} pieces"
+        return {"chosen": f"{_GLOO_PIECES} pieces", "has_trials": False}
 
     def call(self, collective: str, send: Array, recv: Array, plan: str | None) -> None:
         """Runs one collective to its end."""
@@ -155,8 +156,9 @@ class Rank:
             begin = time.monotonic()
             with self._tag:
                 self._next()
-            end = time.monotonic()
-            return {"begin": begin, "end": end, "wrong": self._compare()}
+            return {"begin": begin, "end": time.monotonic()}
+        elif what == "check":
+            return {"wrong": self._compare()}
         elif what == "load":
             self._endpoint.load(command["name"], base64.b64decode(command["plan"]))
         elif what == "slow NICs":
@@ -176,7 +178,7 @@ class Rank:
         elif what == "nice":
             _be_nice(command["by"])
         elif what == "explain":
-            return {"chosen": self._endpoint.explain(command["collective"], command["bytes"] // 4)}
+            return self._endpoint.explain(command["collective"], command["bytes"] // 4)
         else:
             raise ValueError(f"unknown command {what!r}")
         return {}

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
 
-from benchmarks.harness.report import format_time, quartiles, table
+from benchmarks.harness.report import format_time, table
 from benchmarks.healing.nic_caps import HEALTHY, Scenario, floor
 from benchmarks.healing.nic_job import Run
 from theseus_py.testbed import Shape
@@ -22,10 +23,12 @@ class Measured:
 
     shape: Shape
     runs: dict[Key, list[Run]] = field(default_factory=dict)
+    settling: dict[Key, list[list[float]]] = field(default_factory=dict)  # for each run, the seconds of those before
 
-    def add(self, variant: str, scenario: Scenario, collective: str, run: Run) -> None:
-        """Keeps one more run."""
+    def add(self, variant: str, scenario: Scenario, collective: str, run: Run, before: Sequence[float] = ()) -> None:
+        """Keeps one more run. `before`: the seconds of the same calls between the cap and this one."""
         self.runs.setdefault((variant, scenario.name, collective), []).append(run)
+        self.settling.setdefault((variant, scenario.name, collective), []).append(list(before))
 
     def seconds(self, variant: str, scenario: Scenario, collective: str) -> float | None:
         """Returns the median; None without runs, or where the median one did not end."""
@@ -44,13 +47,18 @@ class Measured:
         slow, healthy = (self.seconds(variant, each, collective) for each in (scenario, HEALTHY))
         return None if slow is None or healthy is None else slow / healthy
 
-    def spread(self, variant: str, scenario: Scenario, collective: str) -> tuple[float, float] | None:
-        """Returns the quartiles of the runs' slowdowns over the floor."""
-        healthy = self.seconds(variant, HEALTHY, collective)
-        if healthy is None:
-            return None
-        least = healthy * self.floor(scenario, collective)
-        return quartiles([run.seconds / least for run in self.runs[variant, scenario.name, collective]])
+    def over_floor(self, variant: str, scenario: Scenario, collective: str) -> list[float]:
+        """Returns each run's slowdown over the floor."""
+        least = self._least_seconds(variant, scenario, collective)
+        return [run.seconds / least for run in self.runs[variant, scenario.name, collective]]
+
+    def lost_calls(self, variant: str, scenario: Scenario, collective: str) -> list[float]:
+        """Returns for each run what the calls before it took beyond the floor, in calls at the floor."""
+        least = self._least_seconds(variant, scenario, collective)
+        return [sum(before) / least - len(before) for before in self.settling[variant, scenario.name, collective]]
+
+    def _least_seconds(self, variant: str, scenario: Scenario, collective: str) -> float:
+        return (self.seconds(variant, HEALTHY, collective) or math.nan) * self.floor(scenario, collective)
 
     def floor(self, scenario: Scenario, collective: str) -> float:
         """Returns the least slowdown that any schedule could have."""

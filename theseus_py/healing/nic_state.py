@@ -59,6 +59,7 @@ class NicState:
     underloads: deque[tuple[float, float]] = field(default_factory=deque)
     recovered_at: float = -math.inf  # when health was last raised because of underload
     recovery_backoff: float = 0.0
+    raise_due_at: float = math.inf  # since when a raise without evidence has waited for a probe
     suspected: int = 0  # windows in a row
     suspected_since: float = math.inf
     stood_out_at: float = -math.inf  # when its suspicion last stood out; a probe may wrongly end that suspicion
@@ -89,6 +90,7 @@ class NicState:
         self.forget_probes()
         self.probe_again = 0.0
         self.underloads.clear()
+        self.raise_due_at = math.inf
         return True
 
 

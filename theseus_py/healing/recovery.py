@@ -104,10 +104,12 @@ class Recovery:
         return [min(slow, key=state.probed_at.__getitem__)] if is_due else []
 
     def may_have_recovered(self, now: float, state: NicState, backlog: float) -> bool:
-        """Whether a marked NIC is silent, underloaded or rising.
+        """Whether a marked NIC is silent, underloaded, rising, or about to be raised without evidence.
 
         If the healthy NICs have little `backlog`, an underload cannot show, and probes cost the job little.
         """
+        if state.raise_due_at <= now:
+            return True
         period = self._settings.steady_up
         return now - state.still_slow_at >= period and (
             now - max(state.evidence_at, state.changed_at) >= period
@@ -177,10 +179,15 @@ class Recovery:
         if is_unused or now - state.changed_at < backoff:
             return False
         if self._probing and self._slow_ways(state):
+            state.raise_due_at = math.inf
             return False  # plans also underload a NIC on purpose, and a probe has measured this one
         # Plans that spread messages evenly backlog all NICs alike and give no evidence, so eventually raise anyway.
         measured_at = max(*state.probed_at, state.still_slow_at if self._seen.has_fast_bursts else -math.inf)
         blind = bool(state.underloads) and now - max(state.changed_at, measured_at) >= settings.blind_recovery * backoff
+        if self._probing and not self._paths.are_too_fast and (blind or state.raise_due_at <= now):
+            # A wrong raise slows whole calls, so a probe gets the chance to prevent it.
+            state.raise_due_at = min(state.raise_due_at, now)
+            blind = now - state.raise_due_at >= settings.confirm_timeout
         if not blind and not self._is_underloaded(now, state, min(backoff, _MAX_UNDERLOAD_SECONDS)):
             return False
         state.recovered_at = now

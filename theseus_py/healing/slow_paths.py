@@ -148,7 +148,8 @@ class SlowPaths:
             if control is not None and now - paths.tried_at(control) >= AGAIN_SECONDS:
                 self.probes.add(control)
         is_new = not doubted and now - reading.since < SURVEY_SECONDS and path not in paths.recovered
-        if now - paths.tried_at(path) >= (0 if is_new else AGAIN_SECONDS):
+        # A probe of NICs that the job fills delays the job and measures nothing, so it is not repeated at once.
+        if now - paths.tried_at(path) >= (0 if is_new and not reading.is_full else AGAIN_SECONDS):
             self.probes.add(path)
 
     def _is_confirmed(self, now: float, path: Path, reading: Reading, nics: Collection[Nic]) -> bool:

@@ -1,6 +1,7 @@
 #include "compiler/algorithms/healed.h"
 
 #include <algorithm>
+#include <numeric>
 #include <utility>
 
 #include "base/hash.h"
@@ -41,8 +42,52 @@ int64_t seconds_before(int64_t n, int64_t first, int64_t second) {
   return due <= 0 ? 0 : std::min(second, due * second / kTicks);
 }
 
+// How many of `slots` each lane takes on each rail, by [rail][lane]. A lane fills the rails that it has in a healthy
+// plan, and only its remainder goes to others.
+std::vector<std::vector<int64_t>> lane_quotas(const std::vector<Slot>& slots, int rails, int lanes) {
+  std::vector<int64_t> room(rails);
+  std::vector<int64_t> left(lanes);
+  for (size_t u = 0; u < slots.size(); ++u) {
+    ++room[slots[u].rail];
+    ++left[u % lanes];
+  }
+  std::vector quotas(rails, std::vector<int64_t>(lanes));
+  const auto fill = [&](int lane, int rail) {
+    const int64_t taken = std::min(left[lane], room[rail]);
+    quotas[rail][lane] += taken;
+    left[lane] -= taken;
+    room[rail] -= taken;
+  };
+  const int pieces = pieces_per_rank(lanes, rails);
+  for (int piece = 0; piece < lanes * pieces; ++piece) fill(piece / pieces, piece % rails);
+  for (int lane = 0; lane < lanes; ++lane) {
+    for (int rail = 0; rail < rails; ++rail) fill(lane, rail);
+  }
+  return quotas;
+}
+
+// Message u is that of lane u % lanes. Reorders `slots` so that each lane has few rails, on which it sends at even
+// intervals. If every rank sent on every rail, their connections together would overrun the NICs' queues.
+void keep_lanes_on_few_rails(std::vector<Slot>& slots, int rails, int lanes) {
+  const std::vector<std::vector<int64_t>> quotas = lane_quotas(slots, rails, lanes);
+  std::vector taken(rails, std::vector<int64_t>(lanes));
+  std::vector<size_t> next(lanes);
+  std::iota(next.begin(), next.end(), 0);
+  for (const Slot& slot : std::vector(slots)) {
+    const std::vector<int64_t>& quota = quotas[slot.rail];
+    std::vector<int64_t>& had = taken[slot.rail];
+    int lane = -1;  // the one whose next message on this rail is due first
+    for (int each = 0; each < lanes; ++each) {
+      if (had[each] == quota[each]) continue;
+      if (lane < 0 || (2 * had[each] + 1) * quota[lane] < (2 * had[lane] + 1) * quota[each]) lane = each;
+    }
+    ++had[lane];
+    slots[std::exchange(next[lane], next[lane] + lanes)] = slot;
+  }
+}
+
 // `first` of the messages are of the first kind, spread over rails as the quotas are.
-PairSlots slots_of(const int32_t* quotas, int rails, int64_t first) {
+PairSlots slots_of(const int32_t* quotas, int rails, int lanes, int64_t first) {
   PairSlots pair;
   int64_t total = 0;
   for (int r = 0; r < rails; ++r) total += quotas[r];
@@ -68,6 +113,8 @@ PairSlots slots_of(const int32_t* quotas, int rails, int64_t first) {
   };
   std::sort(pair.first.begin(), pair.first.end(), by_arrival);
   std::sort(pair.second.begin(), pair.second.end(), by_start);
+  keep_lanes_on_few_rails(pair.first, rails, lanes);
+  keep_lanes_on_few_rails(pair.second, rails, lanes);
   return pair;
 }
 
@@ -100,7 +147,7 @@ class Healing {
     for (int i = 0; i < hosts_; ++i) {
       for (int j = 0; j < hosts_; ++j) {
         const size_t pair = pair_index(i, j);
-        if (i != j) pairs_[pair] = slots_of(&quotas[pair * static_cast<size_t>(rails_)], rails_, first(i, j));
+        if (i != j) pairs_[pair] = slots_of(&quotas[pair * static_cast<size_t>(rails_)], rails_, locals_, first(i, j));
       }
     }
   }

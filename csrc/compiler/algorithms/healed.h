@@ -2,7 +2,8 @@
 // of every pair carries a given number of messages.
 //
 // AllReduce over n hosts: with a share w_h for host h, hosts i and j exchange w_i + w_j each way, so a host that owns
-// less sends and receives less. The rail is free per message, since any rank may use any NIC of its host.
+// less sends and receives less. The rail is free per message, since any rank may use any NIC of its host. A rank
+// keeps to the rails that it has in a healthy plan as far as the quotas allow, so that a NIC has few connections.
 //
 // When everything is due. Time is cut so that a connection with q messages has one arrive at each q-th of it: all
 // connections of a plan stream from beginning to end, and a slow NIC, which has few messages, begins with its first as

@@ -243,7 +243,9 @@ void RailSendPort::fit_buffer(double rate, double steady_rate) {
   const double least = std::clamp<double>(steady_rate * kBusySendBufferSeconds, kMinSendBuffer, kBusySendBuffer);
   const auto wanted = static_cast<size_t>(std::clamp(rate * kSendBufferSeconds, least, most));
   const size_t change = std::max(wanted, buffer_bytes_) - std::min(wanted, buffer_bytes_);
-  if (change < buffer_bytes_ / 4) return;  // not worth a system call
+  // Connections share a full NIC in proportion to their buffers, so one that stays too small ends a call late. A buffer
+  // that follows the momentary rate changes too often for a system call at each small step.
+  if (change < buffer_bytes_ / (rate * kSendBufferSeconds > least ? 4 : 32)) return;
   buffer_bytes_ = wanted;
   sender_.connection().limit_undelivered(wanted);
 }

@@ -5,6 +5,7 @@
 
 #include <map>
 #include <random>
+#include <set>
 #include <tuple>
 
 #include "compiler/algorithms/healed_arguments.h"
@@ -186,6 +187,25 @@ TEST(Healed, EveryPairAndRailCarriesItsQuota) {
         }
       }
     }
+  }
+}
+
+// Each rank keeps its own NIC, and only the rank of the slow one uses the others too.
+TEST(Healed, RanksThatShareTheNicsKeepToFewRails) {
+  const Topology topology = uniform_hosts(2, 4, 4);
+  const std::pair<Collective, std::string> cases[] = {{Collective::AllGather, "chunks=14"},
+                                                      {Collective::ReduceScatter, "chunks=14"},
+                                                      {Collective::AllReduce, "chunks=56;shares=28x2"}};
+  for (const auto& [collective, chunks] : cases) {
+    const auto algorithm =
+        build("healed:hosts=2;rails=4;" + chunks + ";quotas=16,16,8,16,16,16,8,16", collective, topology);
+    ASSERT_TRUE(algorithm.ok()) << algorithm.status().message();
+    std::map<int, std::set<int>> rails;
+    for (const Transfer& t : algorithm->transfers) {
+      if (t.src < 4 && t.dst >= 4) rails[t.src].insert(t.rail);
+    }
+    EXPECT_EQ(rails, (std::map<int, std::set<int>>{{0, {0}}, {1, {1}}, {2, {0, 1, 2, 3}}, {3, {3}}}))
+        << name_of(collective);
   }
 }
 

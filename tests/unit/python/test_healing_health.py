@@ -604,3 +604,14 @@ def test_the_speed_for_people_is_not_rounded_down(ways: tuple[int, ...]) -> None
     assert bench.degraded() == {(2, 1): 0.25}
     bench.monitor.inherit({(2, 1): ways})  # only probes could name it
     assert bench.monitor.speeds == {(2, 1): pytest.approx(0.3, rel=0.04)}
+
+
+@pytest.mark.parametrize(("probe", "is_raised"), [(Probe(0.2, 0.3), False), (None, True)], ids=["slow", "no result"])
+def test_a_probe_can_prevent_a_raise_without_evidence(probe, is_raised):
+    bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, health={(1, 1): 0.5}, probing=True))
+    bench.monitor.inherit({(1, 1): (0, 1)})
+    flows = {Flow(1, 2, 1): Observation(CAPACITY / 2, 1.0), Flow(0, 2, 0): Observation(CAPACITY, 1.0)}
+    assert not bench.run(12.5, flows)
+    outward = next(flow for flow in bench.monitor.probes if flow.src == 1)
+    bench.monitor.step(bench.now, flows, {outward: probe} if probe else {})
+    assert bool(bench.run(15, flows)) == is_raised

@@ -9,7 +9,8 @@ import pytest
 
 from theseus_py.healing.blame import Nic
 from theseus_py.healing.causes import Causes
-from theseus_py.healing.paths import Paths, Probe
+from theseus_py.healing.paths import AGAIN_SECONDS, Paths, Probe
+from theseus_py.healing.slow_paths import SlowPaths
 from theseus_py.healing.suspicion import Suspicion
 
 PATH = (0, 0), (1, 2)
@@ -67,3 +68,19 @@ def test_a_nic_is_not_excused_for_outrunning_a_starved_probe():
     for now, (partner, rate) in enumerate([((0, 0), 0.1), ((0, 1), 0.5), ((0, 0), 0.5)]):
         paths.take_probe(now, (nic, partner), Probe(rate))
     assert set(paths.against((nic, 0))) == {(0, 0), (0, 1)}
+
+
+@pytest.mark.parametrize(("others", "is_repeated"), [(0.85, False), (0.2, True)])
+def test_a_probe_of_nics_that_the_job_fills_is_not_repeated_at_once(others, is_repeated):
+    ids = np.arange(1, 7).reshape(2, 3)
+    paths = Paths(ids)
+    slow_paths = SlowPaths(ids, paths)
+    for now in (0.0, 1.5):
+        paths.take_flow(now, 0.0, PATH, 0.1, (0.3, 0.3), ())
+    for way, nic in enumerate(PATH):
+        paths.show((nic, way), 1.6, 1.0)
+    paths.take_probe(2.0, PATH, Probe(0.1, others, others))
+    slow_paths.update(2.1, ())
+    assert (PATH in slow_paths.probes) == is_repeated
+    slow_paths.update(2.0 + AGAIN_SECONDS, ())
+    assert PATH in slow_paths.probes

@@ -72,6 +72,16 @@ TEST(MultiRail, QueuesLittleInARailUntilItsRateIsKnown) {
   EXPECT_GT(most, at_first);
 }
 
+TEST(MultiRail, ASendBufferFollowsTheSteadyRateClosely) {
+  FakeWorld world(2);
+  world.stream(0, 0).full_size = true;
+  for (const double rate : {3e6, 5e6}) {
+    world.network.set_rate(0, rate);
+    load_for(world, 4000);
+  }
+  EXPECT_GT(std::ranges::max(world.network.links(), {}, &testing::FakeLink::queued_bytes)->send_capacity, 110U << 10);
+}
+
 TEST(MultiRail, QueuesTwoLongMessagesInABusyRailButLessInASlowOne) {
   for (const auto& [rate, least, most] : {std::tuple(8e6, 96U << 10, 128U << 10), {1e6, 64U << 10, 64U << 10}}) {
     FakeWorld world(2);
