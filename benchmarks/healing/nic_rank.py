@@ -178,7 +178,8 @@ class Rank:
         elif what == "nice":
             _be_nice(command["by"])
         elif what == "explain":
-            return self._endpoint.explain(command["collective"], command["bytes"] // 4)
+            blocks = 1 if command["collective"] in ("all_reduce", "broadcast") else self._endpoint.ranks
+            return self._endpoint.explain(command["collective"], command["bytes"] // 4 // blocks)
         else:
             raise ValueError(f"unknown command {what!r}")
         return {}
