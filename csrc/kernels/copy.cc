@@ -42,7 +42,10 @@ bool prefers_vectors() noexcept {
   __builtin_cpu_init();
   return __builtin_cpu_is("amd") && __builtin_cpu_supports("avx2");
 }
-const bool by_vectors = prefers_vectors();
+const bool receives_by_vectors = prefers_vectors();
+// For other copies, that instruction is faster on Zen 5. Its predecessors keep the loop, as they have not been
+// measured.
+const bool always_by_vectors = receives_by_vectors && (__builtin_cpu_is("amdfam17h") || __builtin_cpu_is("amdfam19h"));
 
 __attribute__((target("avx2"))) inline void copy_line(char* dst, const char* src) {
   const __m256i low = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(src));
@@ -62,14 +65,22 @@ __attribute__((target("avx2"))) void copy_by_vectors(char* dst, const char* src,
   copy_line(dst + bytes - kLine, src + bytes - kLine);
 }
 
-}  // namespace
-
-void copy_detail::copy_long(void* dst, const void* src, size_t bytes) {
+inline void copy_either_way(bool by_vectors, void* dst, const void* src, size_t bytes) {
   if (by_vectors && bytes <= kLargestByVectors) {
     copy_by_vectors(static_cast<char*>(dst), static_cast<const char*>(src), bytes);
   } else {
     std::memcpy(dst, src, bytes);
   }
+}
+
+}  // namespace
+
+void copy_detail::copy_long(void* dst, const void* src, size_t bytes) {
+  copy_either_way(always_by_vectors, dst, src, bytes);
+}
+
+void copy_detail::copy_long_received(void* dst, const void* src, size_t bytes) {
+  copy_either_way(receives_by_vectors, dst, src, bytes);
 }
 
 void copy_streaming(void* dst, const void* src, size_t bytes) {
@@ -91,6 +102,8 @@ void copy_streaming(void* dst, const void* src, size_t bytes) {
 #else
 
 void copy_detail::copy_long(void* dst, const void* src, size_t bytes) { std::memcpy(dst, src, bytes); }
+
+void copy_detail::copy_long_received(void* dst, const void* src, size_t bytes) { std::memcpy(dst, src, bytes); }
 
 void copy_streaming(void* dst, const void* src, size_t bytes) { copy_bytes(dst, src, bytes); }
 

@@ -29,6 +29,7 @@ struct Word32 {
 // From here on, the C library may copy with a string instruction.
 inline constexpr size_t kSmallestLong = 2048;
 void copy_long(void* dst, const void* src, size_t bytes);
+void copy_long_received(void* dst, const void* src, size_t bytes);
 
 }  // namespace copy_detail
 
@@ -52,6 +53,11 @@ inline __attribute__((always_inline)) void copy_bytes(void* dst, const void* src
     to[bytes / 2] = middle;
     to[bytes - 1] = last;
   }
+}
+
+// The same for a source that another core has just written.
+inline __attribute__((always_inline)) void copy_received(void* dst, const void* src, size_t bytes) {
+  bytes < copy_detail::kSmallestLong ? copy_bytes(dst, src, bytes) : copy_detail::copy_long_received(dst, src, bytes);
 }
 
 // A copy that goes around the caches, for data that this core does not read again soon: the destination is not read

@@ -11,7 +11,9 @@ namespace theseus {
 namespace {
 
 using Copy = void (*)(void*, const void*, size_t);
-const Copy kCopies[] = {[](void* dst, const void* src, size_t bytes) { copy_bytes(dst, src, bytes); }, copy_streaming};
+const Copy kCopies[] = {[](void* dst, const void* src, size_t bytes) { copy_bytes(dst, src, bytes); },
+                        [](void* dst, const void* src, size_t bytes) { copy_received(dst, src, bytes); },
+                        copy_streaming};
 
 std::vector<char> numbered(size_t bytes) {
   std::vector<char> data(bytes);

@@ -248,13 +248,7 @@ bool Execution::post_reference(const Step& step, BlockState& state, const void* 
   return true;
 }
 
-void Execution::copy_piece(void* destination, const void* source, size_t bytes) const {
-  if (shape_->streaming && bytes >= kSmallestStreamedPiece) {
-    copy_streaming(destination, source, bytes);
-  } else {
-    copy_bytes(destination, source, bytes);
-  }
-}
+bool Execution::streams(size_t bytes) const { return shape_->streaming && bytes >= kSmallestStreamedPiece; }
 
 bool Execution::receive(const Step& step, BlockState& state) {
   const Message* message = arrived(*step.recv);
@@ -269,8 +263,10 @@ bool Execution::receive(const Step& step, BlockState& state) {
     if (message->data == nullptr) {
       if (Status status = step.recv->fetch(destination, 0, message->bytes); !status.ok())
         return status_ = status, false;
+    } else if (!in_place && streams(message->bytes)) {
+      copy_streaming(destination, message->data, message->bytes);
     } else if (!in_place) {
-      copy_piece(destination, message->data, message->bytes);
+      copy_received(destination, message->data, message->bytes);
     }
   } else {
     const Range source = range_of(step.src, state.micro_batch);
@@ -308,7 +304,7 @@ bool Execution::receive_send(const Step& step, BlockState& state) {
   if (reduces) {
     reduce_received(*shape_, step, target, operand(step.src, {range.offset, length}, 0), other, length);
   } else if (target != other) {
-    copy_bytes(target, other, bytes);
+    copy_received(target, other, bytes);
   }
   if (stores && !borrows) copy_bytes(slot, target, bytes);
   if (!intact(*step.recv, *message)) return false;
@@ -367,10 +363,10 @@ bool Execution::local(const Step& step, BlockState& state) {
     shape_->reduce(destination, destination, source, range.length);
   } else if (writes) {
     const size_t bytes = range.length * shape_->element;
-    if (bytes >= kSmallestStreamed) {
+    if (bytes >= kSmallestStreamed || streams(bytes)) {
       copy_streaming(destination, source, bytes);
     } else {
-      copy_piece(destination, source, bytes);
+      copy_bytes(destination, source, bytes);
     }
   }
   if (step.dst.buffer == Buffer::Scratch) scratch_length(step.dst, state.micro_batch) = range.length;

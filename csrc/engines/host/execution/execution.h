@@ -83,7 +83,7 @@ class Execution {
   bool send(const Step& step, BlockState& state);
   bool post_reference(const Step& step, BlockState& state, const void* source, size_t bytes);
   bool receive(const Step& step, BlockState& state);
-  void copy_piece(void* destination, const void* source, size_t bytes) const;
+  bool streams(size_t bytes) const;
   bool receive_send(const Step& step, BlockState& state);
   bool fold(const Step& step, BlockState& state);
   bool local(const Step& step, BlockState& state);

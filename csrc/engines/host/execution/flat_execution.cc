@@ -90,7 +90,7 @@ inline bool FlatExecution::execute(const FlatStep& flat) {
     const void* const other = arrived(*step.recv, flat);
     if (other == nullptr) return false;
     if (step.opcode == Opcode::Recv) {
-      copy_bytes(destination, other, flat.bytes);
+      copy_received(destination, other, flat.bytes);
     } else {
       reduce_received(shape_, step, destination, own, other, flat.elements);
     }

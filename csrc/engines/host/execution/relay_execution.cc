@@ -96,7 +96,7 @@ bool RelayExecution::forward(size_t number) {
     data = message->data;
   }
   if (piece.out == nullptr) {
-    copy_bytes(piece.target, data, piece.bytes);
+    copy_received(piece.target, data, piece.bytes);
   } else {
     piece.out->set_tag(*piece.tag);
     void* const slot = piece.out->acquire(piece.bytes);

@@ -267,7 +267,7 @@ void SharedExecution::broadcast() {
   const size_t bytes = call_.output_bytes;
   const size_t tail = bytes / static_cast<size_t>(ranks_) / 64 * 64;
   if (rank_ != call_.root) {
-    copy_bytes(call_.binding.output, buffers_[call_.root].input, bytes - tail);
+    copy_received(call_.binding.output, buffers_[call_.root].input, bytes - tail);
     return;
   }
   const auto* input = static_cast<const uint8_t*>(call_.binding.input);

@@ -170,7 +170,7 @@ bool RecvTransfer::take(const Message& message) {
     return false;
   }
   if (message.data != nullptr) {
-    if (message.data != data_ + offset_) copy_bytes(data_ + offset_, message.data, message.bytes);
+    if (message.data != data_ + offset_) copy_received(data_ + offset_, message.data, message.bytes);
   } else if (message.bytes > 0) {
     status_ = port_->fetch(data_ + offset_, 0, message.bytes);
     if (!status_.ok()) return false;
