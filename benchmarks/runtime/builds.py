@@ -7,12 +7,13 @@ import contextlib
 import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
-from benchmarks.harness import Probe, Result, describe, finish, in_words, parser
+from benchmarks.harness import Probe, Result, describe, finish, in_words, parser, quartiles
 from benchmarks.harness.rounds import Cell, Rounds, from_server
 from benchmarks.harness.server import COLLECTIVES, Launch, LoopError, LoopServer
-from benchmarks.harness.verdict import geometric_mean
+from benchmarks.harness.verdict import Batch, geometric_mean
 from benchmarks.peers import ours
 from benchmarks.peers.catalog import bench_folder
 from benchmarks.peers.install import InstallError
@@ -20,8 +21,9 @@ from benchmarks.runtime.comparison import comparable, parse, show_medians, start
 from benchmarks.runtime.network import time_ratios
 
 OTHER = "other"
+CELL_TARGET = 1.03
 TWO_HOSTS = {"THESEUS_BENCH_HOSTS": "2", "THESEUS_NET": "tcp"}
-# With the slowdown that each may have.
+# With the mean slowdown that each may have.
 SETUPS: dict[str, tuple[Mapping[str, str], float]] = {
     "one host": ({}, 1.03),
     "1 rail": ({**TWO_HOSTS, "THESEUS_BENCH_RAILS": "1"}, 1.02),
@@ -29,26 +31,39 @@ SETUPS: dict[str, tuple[Mapping[str, str], float]] = {
 }
 
 
+def launch_once(
+    programs: Mapping[str, Path], settings: Mapping[str, str], cells: Sequence[Cell], given: argparse.Namespace
+) -> list[Batch]:
+    """One interleaved run, in new processes. Raises LoopError."""
+    servers = []
+    for name, program in programs.items():
+        base = ours.launch(program, 2, shared_buffers=False)
+        launch = Launch(base.command, {**base.environment, **settings})
+        servers.append(LoopServer(name, launch, 2, max(size for _, size in cells), given.ahead))
+    failed: dict[str, str] = {}
+    with contextlib.ExitStack() as stack:
+        contenders = [from_server(server, COLLECTIVES) for server in started(servers, stack, failed)]
+        run = Rounds(contenders, cells, Probe(bench_folder()), given.batch_ms / 1000, oversubscribed=False)
+        run.calibrate()
+        run.run(given.rounds, progress=sys.stderr.isatty())
+    if failed := failed | run.failed:
+        raise LoopError("; ".join(failed.values()))
+    return run.batches()
+
+
 def measure(programs: Mapping[str, Path], cells: Sequence[Cell], given: argparse.Namespace) -> Iterator[Result]:
-    """One interleaved run for each set-up, with its table."""
+    """Each set-up, with its table. A process keeps its luck with memory and sockets, so several launches count."""
     for title, (settings, target) in SETUPS.items():
-        servers = []
-        for name, program in programs.items():
-            base = ours.launch(program, 2, shared_buffers=False)
-            launch = Launch(base.command, {**base.environment, **settings})
-            servers.append(LoopServer(name, launch, 2, max(size for _, size in cells), given.ahead))
-        failed: dict[str, str] = {}
-        with contextlib.ExitStack() as stack:
-            contenders = [from_server(server, COLLECTIVES) for server in started(servers, stack, failed)]
-            run = Rounds(contenders, cells, Probe(bench_folder()), given.batch_ms / 1000, oversubscribed=False)
-            run.calibrate()
-            run.run(given.rounds, progress=sys.stderr.isatty())
-        if failed := failed | run.failed:
-            raise LoopError("; ".join(failed.values()))
-        batches = comparable(run.batches())
+        batches = comparable([
+            replace(batch, round=number * given.rounds + batch.round)
+            for number in range(given.launches)
+            for batch in launch_once(programs, settings, cells, given)
+        ])  # fmt: skip
         print(f"\n{title}\n{show_medians(batches, list(programs), [OTHER])}")
         if ratios := time_ratios(batches, ours.NAME, OTHER):
-            yield Result(f"{title}: our time over the other's, geometric mean", geometric_mean(ratios), target, "x")
+            name = f"{title}: our time over the other's"
+            yield Result(f"{name}, geometric mean", geometric_mean(ratios), target, "x", spread=quartiles(ratios))
+            yield Result(f"{name}, worst cell", max(ratios), CELL_TARGET, "x")
 
 
 def main() -> int:
@@ -58,7 +73,9 @@ def main() -> int:
     made.add_argument(
         "--other", type=Path, metavar="FOLDER", help="the other build's theseus_py; this build again if not given"
     )
+    made.add_argument("--launches", type=int, help="each with all rounds; 5 if not given, and 1 with --quick")
     given = parse(made, [])
+    given.launches = given.launches or (1 if given.quick else 5)
     machine = describe()
     print(f"{in_words(machine)}; emulated: two hosts on loopback", flush=True)
     cells = [(collective, size) for collective in given.collectives for size in given.sizes]

@@ -257,7 +257,7 @@ void SharedExecution::gather() {
     const uint8_t* input = from == rank_ ? static_cast<const uint8_t*>(call_.binding.input) : buffers_[from].input;
     if (call_.collective == Collective::AllToAll) input += static_cast<size_t>(rank_) * block;
     uint8_t* target = output + static_cast<size_t>(from) * block;
-    if (target != input) copy_bytes(target, input, block);
+    if (target != input) copy_received(target, input, block);
   }
 }
 
