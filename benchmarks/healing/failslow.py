@@ -141,6 +141,8 @@ class Comparison:
         while due := list(filter(is_due, collectives)):
             for collective in due:
                 seconds[collective].append(job.run(collective, size, None, self._limit(variant, collective)).seconds)
+        if any(job.has_trials(collective, size) for collective in collectives):
+            print(f"{variant.name}: trials go on after {LONGEST_SETTLING_SECONDS} s, so a timed call may be one")
         return seconds
 
     def _plan(self, variant: Variant, job: NicJob, scenario: Scenario, collective: str) -> str | None:

@@ -49,16 +49,13 @@ class Measured:
 
     def over_floor(self, variant: str, scenario: Scenario, collective: str) -> list[float]:
         """Returns each run's slowdown over the floor."""
-        least = self._least_seconds(variant, scenario, collective)
+        least = (self.seconds(variant, HEALTHY, collective) or math.nan) * self.floor(scenario, collective)
         return [run.seconds / least for run in self.runs[variant, scenario.name, collective]]
 
     def lost_calls(self, variant: str, scenario: Scenario, collective: str) -> list[float]:
-        """Returns for each run what the calls before it took beyond the floor, in calls at the floor."""
-        least = self._least_seconds(variant, scenario, collective)
-        return [sum(before) / least - len(before) for before in self.settling[variant, scenario.name, collective]]
-
-    def _least_seconds(self, variant: str, scenario: Scenario, collective: str) -> float:
-        return (self.seconds(variant, HEALTHY, collective) or math.nan) * self.floor(scenario, collective)
+        """Returns for each run what the calls before it took beyond a settled one, in settled calls."""
+        settled = self.seconds(variant, scenario, collective) or math.nan
+        return [sum(before) / settled - len(before) for before in self.settling[variant, scenario.name, collective]]
 
     def floor(self, scenario: Scenario, collective: str) -> float:
         """Returns the least slowdown that any schedule could have."""

@@ -1,5 +1,6 @@
 // No library: the least an all-reduce can take on this machine when every rank can write every buffer. Each rank sums
 // its share of all buffers into all buffers, between two barriers. Under the loop of loop.h, and for allreduce only.
+// With THESEUS_BENCH_COPY, for any collective: each rank only copies, in its own memory, the bytes that it must write.
 //
 // Environment: THESEUS_BENCH_RANK, THESEUS_BENCH_RANKS and THESEUS_BENCH_ID, whose folder names the shared memory.
 #define _GNU_SOURCE
@@ -77,7 +78,7 @@ static const char* start(int* argc, char*** argv, struct loop_rank* self) {
 
 static float* buffer_of(int rank) { return first_buffer + (size_t)rank * (buffer_bytes / sizeof(float)); }
 
-// The buffer that is reduced is shared. The other one serves alltoall alone, which this program does not run.
+// The buffer that is reduced is shared. The other one is private.
 static void* allocate(size_t bytes) { return buffers_given++ == 0 ? (void*)buffer_of(myself->rank) : malloc(bytes); }
 
 static int barrier(struct loop_rank* self) {
@@ -114,6 +115,12 @@ static void sum_four(float* restrict a, float* restrict b, float* restrict c, fl
   }
 }
 
+static int copy(struct loop_rank* self, enum loop_collective collective, size_t elements) {
+  int blocks = collective == LOOP_ALLTOALL ? self->ranks : collective == LOOP_ALLGATHER ? self->ranks - 1 : 1;
+  memcpy(self->output, self->buffer, (size_t)blocks * elements * sizeof(float));
+  return 0;
+}
+
 static int run(struct loop_rank* self, enum loop_collective collective, size_t elements) {
   if (collective != LOOP_ALLREDUCE || (self->ranks != 2 && self->ranks != 4)) {
     return 1;
@@ -145,6 +152,6 @@ static void stop(struct loop_rank* self) { (void)self; }
 static size_t scattered_at(const struct loop_rank* self, size_t elements) { return (size_t)self->rank * elements; }
 
 int main(int argc, char** argv) {
-  const struct loop_library library = {start, allocate, run, barrier, maximum, stop, scattered_at};
+  const struct loop_library library = {start, allocate, getenv("THESEUS_BENCH_COPY") ? copy : run, barrier, maximum, stop, scattered_at};
   return loop_main(&library, argc, argv);
 }

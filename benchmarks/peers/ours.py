@@ -12,6 +12,7 @@ from benchmarks.peers.install import compile_loop
 NAME = "theseus"
 ZERO_COPY = "theseus_shared"
 BOUND = "bound"
+COPY = "one_copy"
 
 
 class NotBuilt(RuntimeError):

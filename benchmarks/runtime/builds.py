@@ -10,15 +10,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from benchmarks.harness import Probe, Result, describe, finish, in_words, parser, quartiles
+from benchmarks.harness import Probe, Result, describe, finish, in_words, parser
 from benchmarks.harness.rounds import Cell, Rounds, from_server
 from benchmarks.harness.server import COLLECTIVES, Launch, LoopError, LoopServer
 from benchmarks.harness.verdict import Batch, geometric_mean
 from benchmarks.peers import ours
 from benchmarks.peers.catalog import bench_folder
 from benchmarks.peers.install import InstallError
-from benchmarks.runtime.comparison import comparable, parse, show_medians, started
-from benchmarks.runtime.network import time_ratios
+from benchmarks.runtime.comparison import comparable, parse, show_medians, started, time_ratios
 
 OTHER = "other"
 CELL_TARGET = 1.03
@@ -62,7 +61,7 @@ def measure(programs: Mapping[str, Path], cells: Sequence[Cell], given: argparse
         print(f"\n{title}\n{show_medians(batches, list(programs), [OTHER])}")
         if ratios := time_ratios(batches, ours.NAME, OTHER):
             name = f"{title}: our time over the other's"
-            yield Result(f"{name}, geometric mean", geometric_mean(ratios), target, "x", spread=quartiles(ratios))
+            yield Result(f"{name}, geometric mean", geometric_mean(ratios), target, "x")
             yield Result(f"{name}, worst cell", max(ratios), CELL_TARGET, "x")
 
 
@@ -75,6 +74,8 @@ def main() -> int:
     )
     made.add_argument("--launches", type=int, help="each with all rounds; 5 if not given, and 1 with --quick")
     given = parse(made, [])
+    if given.launches is not None and given.launches < 1:
+        made.error("--launches must be 1 or more")
     given.launches = given.launches or (1 if given.quick else 5)
     machine = describe()
     print(f"{in_words(machine)}; emulated: two hosts on loopback", flush=True)

@@ -15,9 +15,9 @@ import sys
 from collections.abc import Sequence
 
 from benchmarks.harness import Probe, Result, describe, finish, format_size, format_time, parser, table
-from benchmarks.harness.rounds import HOPELESS, Rounds, by_cell, from_server
-from benchmarks.harness.server import COLLECTIVES, LoopServer
-from benchmarks.harness.verdict import Batch, medians
+from benchmarks.harness.rounds import HOPELESS, Contender, Rounds, by_cell, from_server
+from benchmarks.harness.server import COLLECTIVES, Launch, LoopServer
+from benchmarks.harness.verdict import Batch, geometric_mean, medians
 from benchmarks.peers import ours
 from benchmarks.peers.catalog import NOT_SCRIPTED, PEERS, bench_folder, oversubscribed
 from benchmarks.peers.install import InstallError
@@ -31,12 +31,15 @@ from benchmarks.runtime.comparison import (
     show_run,
     show_verdict,
     started,
+    time_ratios,
 )
 
 PEER_NAMES = [peer.name for peer in PEERS]
-COLUMNS = [ours.NAME, ours.ZERO_COPY, ours.BOUND, *PEER_NAMES]
+COLUMNS = [ours.NAME, ours.ZERO_COPY, ours.BOUND, ours.COPY, *PEER_NAMES]
 TARGET_MEAN = {2: 1.75, 4: 2.0}
 ZERO_COPY_LIMIT = 1.4
+COPY_LIMIT = 1.1
+LARGE = 1 << 20
 
 
 def arguments() -> argparse.Namespace:
@@ -54,9 +57,11 @@ def planned(given: argparse.Namespace, missing: dict[str, str]) -> list[LoopServ
     if not given.only_peers:
         program = ours.build_loop(ours.find(given.theseus))
         launches[ours.NAME] = ours.launch(program, given.ranks, shared_buffers=False)
+        bound = ours.launch(ours.build_limit("bound_loop"), given.ranks, shared_buffers=False)
+        launches[ours.COPY] = Launch(bound.command, {**bound.environment, "THESEUS_BENCH_COPY": "1"})
         if given.alloc == "nccl":
             launches[ours.ZERO_COPY] = ours.launch(program, given.ranks, shared_buffers=True)
-            launches[ours.BOUND] = ours.launch(ours.build_limit("bound_loop"), given.ranks, shared_buffers=False)
+            launches[ours.BOUND] = bound
     for peer in PEERS:
         if peer.name not in given.peers:
             continue
@@ -69,15 +74,19 @@ def planned(given: argparse.Namespace, missing: dict[str, str]) -> list[LoopServ
     return [LoopServer(name, launch, given.ranks, largest, given.ahead) for name, launch in launches.items()]
 
 
+def contender_of(server: LoopServer) -> Contender:
+    """The single copy has no result to check."""
+    if server.name == ours.COPY:
+        return Contender(server.name, server.batch, lambda collective, size: None)
+    return from_server(server, ["allreduce"] if server.name == ours.BOUND else COLLECTIVES)
+
+
 def measure(given: argparse.Namespace, missing: dict[str, str]) -> Rounds:
     """Run everything; failures on the way go to `missing`."""
     probe = Probe(bench_folder())
     cells = [(collective, size) for collective in given.collectives for size in given.sizes]
     with contextlib.ExitStack() as stack:
-        contenders = [
-            from_server(server, ["allreduce"] if server.name == ours.BOUND else COLLECTIVES)
-            for server in started(planned(given, missing), stack, missing)
-        ]
+        contenders = [contender_of(server) for server in started(planned(given, missing), stack, missing)]
         rounds = Rounds(contenders, cells, probe, given.batch_ms / 1000, oversubscribed(given.ranks))
         rounds.calibrate()
         rounds.run(given.rounds, progress=sys.stderr.isatty())
@@ -93,7 +102,7 @@ def show_zero_copy(batches: Sequence[Batch]) -> list[Result]:
         if ours.ZERO_COPY not in times or ours.BOUND not in times:
             continue
         ratio = times[ours.ZERO_COPY] / times[ours.BOUND]
-        if size >= 1 << 20:
+        if size >= LARGE:
             results.append(
                 Result(f"zero copy, {format_size(size)}: over the memory bound", ratio, ZERO_COPY_LIMIT, "x")
             )
@@ -111,6 +120,9 @@ def report(given: argparse.Namespace, rounds: Rounds, missing: dict[str, str]) -
     compared, far = comparable(batches), enough(batches, "far")
     cells = judge(compared, PEER_NAMES)
     results = list(results_of(compared, cells, f"{given.ranks} ranks", TARGET_MEAN[given.ranks]))
+    if copies := time_ratios([batch for batch in compared if batch.size >= LARGE], ours.NAME, ours.COPY):
+        name = f"{given.ranks} ranks: ours over a single copy, from 1M"
+        results.append(Result(name, geometric_mean(copies), COPY_LIMIT, "x"))
     print(show_medians(compared, COLUMNS, PEER_NAMES))
     if cells:
         print("\n" + show_verdict(cells, f"{given.ranks} ranks"))

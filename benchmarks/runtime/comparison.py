@@ -7,6 +7,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from statistics import median
 
 from benchmarks.harness import Result, format_size, format_time, parse_size, quartiles, table
 from benchmarks.harness.rounds import Rounds, by_cell
@@ -63,6 +64,16 @@ def show_medians(batches: Sequence[Batch], order: Sequence[str], peers: Sequence
 def judge(batches: Sequence[Batch], peers: Sequence[str]) -> list[Cell]:
     """The verdict of every cell that has one."""
     return [cell for inside in by_cell(batches).values() if (cell := compare(inside, ours.NAME, peers))]
+
+
+def time_ratios(batches: Sequence[Batch], name: str, other: str) -> list[float]:
+    """For each cell, the median over the rounds of one library's time over the other's."""
+    ratios = []
+    for inside in by_cell(batches).values():
+        first, second = ({each.round: each.seconds for each in inside if each.library == who} for who in (name, other))
+        if both := first.keys() & second.keys():
+            ratios.append(median(first[number] / second[number] for number in both))
+    return ratios
 
 
 def means_by_round(batches: Sequence[Batch], cells: Sequence[Cell]) -> list[float]:

@@ -13,7 +13,6 @@ import signal
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from statistics import median
 
 from benchmarks.harness import Probe, Result, describe, finish, format_size, in_words, parser, table
 from benchmarks.harness.rounds import Contender, Rounds, by_cell
@@ -31,6 +30,7 @@ from benchmarks.runtime.comparison import (
     show_run,
     show_verdict,
     started,
+    time_ratios,
 )
 
 PLAIN, ADAPTIVE, SOCKETS = "no_failover", "adaptive", "sockets"
@@ -100,16 +100,6 @@ def show_cpu(batches: Sequence[Batch]) -> str:
         cells = [f"{used[name] / gigabytes:.2f}" if name in used else "-" for name in names]
         rows.append([f"{collective} {format_size(size)}", *cells])
     return table(["CPU s/GB", *names], rows)
-
-
-def time_ratios(batches: Sequence[Batch], name: str, other: str) -> list[float]:
-    """For each cell, the median over the rounds of one library's time over the other's."""
-    ratios = []
-    for inside in by_cell(batches).values():
-        first, second = ({each.round: each.seconds for each in inside if each.library == who} for who in (name, other))
-        if both := first.keys() & second.keys():
-            ratios.append(median(first[number] / second[number] for number in both))
-    return ratios
 
 
 def measure(given: argparse.Namespace, rails: int) -> Iterator[Result]:

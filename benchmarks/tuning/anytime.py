@@ -1,18 +1,19 @@
-"""Anytime synthesis for a real job on a virtual leaf-spine cluster with a thin trunk.
+"""Anytime synthesis for a real job on a virtual leaf-spine cluster with thin trunks.
 
-Neighbouring ranks are on different leaves, so the built-in algorithms cross the trunk far more than they must. The same
-job runs on the default, after waiting for the solver, and with the solver attached. There are two solvers: ours, and an
-emulated slow one that drops our schedules into a folder at even intervals.
+Neighbouring hosts are on different leaves, so the built-in algorithms cross the trunks far more than they must. The
+same job runs on the default, after waiting for our solver, and with it attached. The solver runs once at full speed and
+once on a small share of a core, since every problem whose job fits on one machine is solved in seconds.
 """
 
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
 import tempfile
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
 from itertools import pairwise
 from pathlib import Path
@@ -20,22 +21,23 @@ from statistics import median
 
 from benchmarks.harness import Result, describe, finish, format_time, in_words, parser, table
 from benchmarks.tuning.anytime_rank import COMPUTE_SECONDS
-from resccl import Plan, Topology, fabric, synthesis
 from theseus_common.supervisor import python_command
 from theseus_py.testbed import Testbed, missing
 
-HOSTS, RATE, TRUNK = 8, "400mbit", "100mbit"
-SIZE = 1 << 20
+HOSTS, RANKS_PER_HOST, NICS, LEAVES = 7, 2, 2, 3
+RATE, TRUNK = "400mbit", "200mbit"
+SIZE = 2 << 20
+SLOW_SHARE, PERIOD_SECONDS = 0.025, 0.2  # of a core, in each period
 CLUSTER = f"""version = 1
 [[hosts]]
 count = {HOSTS}
-ranks = 1
-nics = 1
+ranks = {RANKS_PER_HOST}
+nics = {NICS}
 nic_speed = "{RATE}"
 [network]
-leaves = 2
+leaves = {LEAVES}
 trunk = "{TRUNK}"
-leaf_of_host = {[host % 2 for host in range(HOSTS)]}
+leaf_of_host = {[host % LEAVES for host in range(HOSTS)]}
 """
 LAST_ITERATIONS = 10
 
@@ -76,44 +78,47 @@ def run_job(bed: Testbed, iterations: int, *options: str) -> Run:
         run.schedules.append(iteration["schedule"])
 
     command = python_command("benchmarks.tuning.anytime_rank", str(SIZE), str(iterations), *options)
-    bed.launch(command, on_line=on_line).wait()
+    bed.launch(command, ranks_per_host=RANKS_PER_HOST, on_line=on_line).wait()
     return run
 
 
-def solve(cluster: Path, plan: Path) -> float:
-    """Runs our solver as a user would, and returns its seconds."""
+def solve(cluster: Path, plan: Path, share: float = 1.0) -> float:
+    """Runs our solver as a user would, and returns its seconds. Once it has started, it gets `share` of a core."""
     start = time.time()
     arguments = ("synth", "AllReduce", "--topology", str(cluster), "--bytes", str(SIZE), "-o", str(plan))
-    subprocess.run(python_command("resccl.cli", *arguments), check=True, stdout=subprocess.DEVNULL)
+    with subprocess.Popen(python_command("resccl.cli", *arguments), stdout=subprocess.PIPE) as solver:
+        assert solver.stdout is not None
+        solver.stdout.readline()
+        while share < 1 and solver.poll() is None:
+            solver.send_signal(signal.SIGSTOP)
+            try:
+                time.sleep((1 - share) * PERIOD_SECONDS)
+            finally:
+                solver.send_signal(signal.SIGCONT)
+            time.sleep(share * PERIOD_SECONDS)
+        solver.stdout.read()
+    if solver.returncode:
+        raise subprocess.CalledProcessError(solver.returncode, solver.args)
     return time.time() - start
 
 
-def drop_slowly(plans: list[Plan], folder: Path, seconds: float) -> None:
-    """The emulated solver: its last schedule appears after `seconds`."""
-    for number, plan in enumerate(plans):
-        time.sleep(seconds / len(plans))
-        plan.save(folder / f"solution-{number}.plan")
-
-
-def run_all(iterations: int, slow_seconds: float) -> dict[str, Run]:
+def run_all(iterations: int, slow_share: float) -> dict[str, Run]:
     """Returns the job's run for each way of using a solver."""
-    with tempfile.TemporaryDirectory() as name, Testbed(HOSTS, 1, RATE, leaves=2, trunk=TRUNK) as bed:
+    with tempfile.TemporaryDirectory() as name, Testbed(HOSTS, NICS, RATE, leaves=LEAVES, trunk=TRUNK) as bed:
         cluster, best, folder = Path(name, "cluster.toml"), Path(name, "best.plan"), Path(name, "solver")
         cluster.write_text(CLUSTER)
         folder.mkdir()
-        links = fabric.for_job(Topology.uniform(HOSTS, 1), fabric.load(cluster))
-        plans = [each.plan for each in synthesis.synthesise(links, "AllReduce", SIZE)]
-        solver_seconds = solve(cluster, best)
+        seconds, slow_seconds = solve(cluster, best), solve(cluster, best, slow_share)
         on_best = run_job(bed, iterations, f"--plan={best}")
-        runs = {"default": run_job(bed, iterations), "our solver, waiting": on_best.after(solver_seconds)}
+        runs = {"default": run_job(bed, iterations), "our solver, waiting": on_best.after(seconds)}
         print("our solver, attached:")
         runs["our solver, attached"] = run_job(bed, iterations, f"--topology={cluster}")
         runs["slow solver, waiting"] = on_best.after(slow_seconds)
         print("slow solver, attached:")
-        solver = threading.Thread(target=drop_slowly, args=(plans, folder, slow_seconds))
-        solver.start()
-        runs["slow solver, attached"] = run_job(bed, iterations, f"--folder={folder}")
-        solver.join()
+        with ThreadPoolExecutor() as pool:
+            solving = pool.submit(solve, cluster, folder / best.name, slow_share)
+            runs["slow solver, attached"] = run_job(bed, iterations, f"--folder={folder}")
+            solving.result()
     return runs
 
 
@@ -134,7 +139,7 @@ def draw(path: Path, runs: dict[str, Run]) -> None:
             axes.axvline(when, color="grey", linestyle=":", label=None if number else "swap")
         axes.set(ylabel="iteration, ms", ylim=(0, None))
         axes.legend(loc="upper left", bbox_to_anchor=(1, 1))
-    rows[0].set_title(f"emulated: {HOSTS} hosts, 2 leaves, NICs of {RATE}, a trunk of {TRUNK}")
+    rows[0].set_title(f"emulated: {HOSTS} hosts, {LEAVES} leaves, NICs of {RATE}, trunks of {TRUNK}")
     rows[-1].set_xlabel("seconds since the solver's start")
     figure.savefig(path, dpi=100)
     pyplot.close(figure)
@@ -150,7 +155,7 @@ def main() -> int:
         return 2
     machine = describe()
     print(in_words(machine))
-    runs = run_all(*((40, 10.0) if given.quick else (100, 30.0)))
+    runs = run_all(*((40, 4 * SLOW_SHARE) if given.quick else (100, SLOW_SHARE)))
     rows = [
         [name, format_time(run.ended[-1]), format_time(run.last_all_reduce), str(len(run.swaps)), run.schedules[-1]]
         for name, run in runs.items()
@@ -163,6 +168,9 @@ def main() -> int:
         attached = runs[f"{solver}, attached"]
         gain = runs["default"].last_all_reduce / attached.last_all_reduce
         results.append(Result(f"{solver}: built-in over the last schedule", gain, 1.5, "x", at_least=True))
+        start = runs["default"].ended[0]
+        solving = runs[f"{solver}, waiting"].ended[0] - start
+        results.append(Result(f"{solver}: solving over starting the job", solving / start, None, "x"))
         for other in ("default", f"{solver}, waiting"):
             ratio = attached.ended[-1] / runs[other].ended[-1]
             results.append(Result(f"{solver}: job time, attached over {other.split()[-1]}", ratio, 1, "x"))

@@ -300,7 +300,7 @@ class Monitor:
         if nic in self._spared:
             # Without probes, a stall of its flows would lower its health, and a backoff would raise it.
             self._suspicions.pop(nic, None)
-            state.probed_at = [now, now]
+            state.probed_at, state.raise_due_at = [now, now], math.inf
             return False
         if self._suspect(now, nic, state):
             return True

@@ -77,7 +77,7 @@ class Reading:
     probed_at: float = -math.inf  # when a probe last did, firm or not
     probes: int = 0  # the firm probes, which no rank can have slowed
     crowded: int = 0  # the probes that a busy NIC may have slowed
-    is_full: bool = False  # its last probe found both NICs filled by the job
+    is_full: bool = False  # its last probe found both NICs full
     best: float = 0.0  # the highest rate of all its probes
     probed: float = 0.0  # what both NICs carried during the last probe that had room, which no rank can have lowered
     outrun_at: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])  # by other traffic of the same NIC

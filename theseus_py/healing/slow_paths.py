@@ -148,7 +148,7 @@ class SlowPaths:
             if control is not None and now - paths.tried_at(control) >= AGAIN_SECONDS:
                 self.probes.add(control)
         is_new = not doubted and now - reading.since < SURVEY_SECONDS and path not in paths.recovered
-        # A probe of NICs that the job fills delays the job and measures nothing, so it is not repeated at once.
+        # A probe that finds both NICs full delays the job and tells nothing of the path, so it is repeated later.
         if now - paths.tried_at(path) >= (0 if is_new and not reading.is_full else AGAIN_SECONDS):
             self.probes.add(path)
 

@@ -30,8 +30,8 @@ struct Slot {
 
 // All messages from one host to another.
 struct PairSlots {
-  std::vector<Slot> first;   // in order of arrival
-  std::vector<Slot> second;  // in order of departure
+  std::vector<Slot> first;   // those of a lane in order of arrival
+  std::vector<Slot> second;  // those of a lane in order of departure
 };
 
 // How many messages of the second kind a connection carries before its n-th of the first kind.

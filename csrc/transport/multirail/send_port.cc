@@ -12,6 +12,10 @@ constexpr double kSendBufferSeconds = 0.004;
 // (the kernel doubles the size). Slow connections get less, so that together they do not overrun a NIC's queue.
 constexpr double kBusySendBuffer = 128 << 10;
 constexpr double kBusySendBufferSeconds = 0.024;
+// A buffer changes by at least one such part. Connections share a full NIC in proportion to their buffers, so one that
+// stays too small ends a call late. But the momentary rate changes too often for a system call at each small step.
+constexpr size_t kFineBufferSteps = 32;
+constexpr size_t kCoarseBufferSteps = 4;
 
 constexpr uint64_t kSampleNs = 5'000'000;
 constexpr uint64_t kDrainSampleNs = 1'000'000;  // the sooner the end of a backlog is seen, the less idle time counts
@@ -243,9 +247,8 @@ void RailSendPort::fit_buffer(double rate, double steady_rate) {
   const double least = std::clamp<double>(steady_rate * kBusySendBufferSeconds, kMinSendBuffer, kBusySendBuffer);
   const auto wanted = static_cast<size_t>(std::clamp(rate * kSendBufferSeconds, least, most));
   const size_t change = std::max(wanted, buffer_bytes_) - std::min(wanted, buffer_bytes_);
-  // Connections share a full NIC in proportion to their buffers, so one that stays too small ends a call late. A buffer
-  // that follows the momentary rate changes too often for a system call at each small step.
-  if (change < buffer_bytes_ / (rate * kSendBufferSeconds > least ? 4 : 32)) return;
+  const bool follows_steady_rate = rate * kSendBufferSeconds <= least;
+  if (change < buffer_bytes_ / (follows_steady_rate ? kFineBufferSteps : kCoarseBufferSteps)) return;
   buffer_bytes_ = wanted;
   sender_.connection().limit_undelivered(wanted);
 }

@@ -606,12 +606,27 @@ def test_the_speed_for_people_is_not_rounded_down(ways: tuple[int, ...]) -> None
     assert bench.monitor.speeds == {(2, 1): pytest.approx(0.3, rel=0.04)}
 
 
-@pytest.mark.parametrize(("probe", "is_raised"), [(Probe(0.2, 0.3), False), (None, True)], ids=["slow", "no result"])
-def test_a_probe_can_prevent_a_raise_without_evidence(probe, is_raised):
+def overdue_raise():
+    """A named NIC whose flows give no evidence either way, just after a raise has become due."""
     bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, health={(1, 1): 0.5}, probing=True))
     bench.monitor.inherit({(1, 1): (0, 1)})
     flows = {Flow(1, 2, 1): Observation(CAPACITY / 2, 1.0), Flow(0, 2, 0): Observation(CAPACITY, 1.0)}
     assert not bench.run(12.5, flows)
+    return bench, flows
+
+
+def test_health_rises_without_evidence_if_no_probe_answers():
+    bench, flows = overdue_raise()
+    bench.run(2, flows)
+    assert bench.degraded() == {}
+
+
+def test_a_slow_probe_puts_a_raise_off_and_a_later_repair_is_found():
+    bench, flows = overdue_raise()
     outward = next(flow for flow in bench.monitor.probes if flow.src == 1)
-    bench.monitor.step(bench.now, flows, {outward: probe} if probe else {})
-    assert bool(bench.run(15, flows)) == is_raised
+    bench.monitor.step(bench.now, flows, {outward: Probe(0.2, 0.3)})
+    assert not bench.run(15, flows)
+    for _ in range(3):
+        bench.monitor.step(bench.now, flows, dict.fromkeys(bench.monitor.probes, 1.0))
+        bench.run(0.1, flows)
+    assert bench.degraded() == {}
