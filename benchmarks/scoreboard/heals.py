@@ -19,7 +19,7 @@ from benchmarks.rigs.steps import Program, differences
 from benchmarks.rigs.training import lacking
 from benchmarks.scoreboard.board import COLUMNS, LAYOUTS, NETWORKS, OWN_KERNELS, ROWS, Setup
 from benchmarks.scoreboard.episodes import FAULTS, RATE, Course, on_nccl, under_faults
-from benchmarks.scoreboard.jobs import Store, add_own_kernels, parse_with_store
+from benchmarks.scoreboard.jobs import Store, add_stacks, parse_with_store
 from benchmarks.scoreboard.judge import (
     HEALED_STEPS,
     MOST_SATURATED,
@@ -200,7 +200,7 @@ def _arguments() -> argparse.Namespace:
     made.add_argument("--columns", nargs="+", choices=FAULTS, help="all if not given; with --quick, tenth")
     made.add_argument("--layouts", nargs="+", choices=LAYOUTS, help="2x4 and 4x2 if not given; with --quick, 2x2")
     made.add_argument("--networks", nargs="+", choices=NETWORKS, help="tcp and verbs if not given; with --quick, tcp")
-    add_own_kernels(made)
+    add_stacks(made, OWN_KERNELS)
     made.add_argument("--only-baselines", action="store_true", help="measure NCCL alone, which needs no idle machine")
     given = parse_with_store(made, keep="baselines", patience=60)
     for name, quick, usual in (

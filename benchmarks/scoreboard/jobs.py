@@ -199,15 +199,18 @@ def show(store: Store, given: argparse.Namespace, machine: dict[str, object]) ->
     return status if len(details) == len(cells) else 2
 
 
-def _add_stack(made: argparse.ArgumentParser, option: str, stack: str, meaning: str) -> None:
-    """Adds an option that puts one of STACKS in the place of plain `theseus run`."""
-    made.add_argument(option, dest="stack", action="store_const", const=stack, default="theseus", help=meaning)
-
-
-def add_own_kernels(made: argparse.ArgumentParser) -> None:
-    """Adds the options of the stacks in OWN_KERNELS."""
-    _add_stack(made, "--tune", "tune", "run under theseus run --tune")
-    _add_stack(made, "--kernels", "kernels", "run on our kernels alone, with THESEUS_DEVICE=cuda")
+def add_stacks(made: argparse.ArgumentParser, stacks: Sequence[str]) -> None:
+    """Adds the options that each put one of STACKS in the place of plain `theseus run`. At most one may be given."""
+    options = {
+        "plugin": ("--net-plugin", "run under theseus run --net-plugin"),
+        "watch": ("--watch", "heal nothing; only report"),
+        "tune": ("--tune", "run under theseus run --tune"),
+        "kernels": ("--kernels", "run on our kernels alone, with THESEUS_DEVICE=cuda"),
+    }
+    group = made.add_mutually_exclusive_group()
+    for stack in stacks:
+        option, meaning = options[stack]
+        group.add_argument(option, dest="stack", action="store_const", const=stack, default="theseus", help=meaning)
 
 
 def parse_with_store(made: argparse.ArgumentParser, keep: str, patience: float) -> argparse.Namespace:
@@ -233,9 +236,7 @@ def main() -> int:
     made = parser(__doc__)
     made.add_argument("--rows", nargs="+", choices=ROWS, help="all if not given; with --quick, ddp")
     made.add_argument("--columns", nargs="+", choices=COLUMNS, help="all if not given; with --quick, healthy")
-    _add_stack(made, "--net-plugin", "plugin", "run under theseus run --net-plugin")
-    _add_stack(made, "--watch", "watch", "heal nothing; only report")
-    add_own_kernels(made)
+    add_stacks(made, ("plugin", "watch", *OWN_KERNELS))
     made.add_argument("--network", choices=NETWORKS, default=Setup.network, help="verbs is emulated, with GPUDirect")
     made.add_argument("--layout", choices=LAYOUTS, default=Setup.layout, help="hosts x the GPUs and NICs of each")
     given = parse_with_store(made, keep="none", patience=20)

@@ -151,6 +151,7 @@ void PlanTuner::conclude(Tracked& tracked, const RoundTimes& times) {
   tracked.round = ++rounds_;
   store_outdated_ |= tracked.study.has_seen_change();
   const StudySummary& summary = tracked.study.summary();
+  if (tracked.fault.has_value() && !tracked.was_watched && summary.settled) tracked.fault->take_verdict(summary);
   // A failure is remembered, so that a later race does not repeat it.
   std::erase_if(tracked.preparations, [&](const auto& entry) {
     return summary.entrants[entry.first.entrant].standing == Standing::Slower &&

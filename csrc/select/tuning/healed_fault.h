@@ -23,14 +23,24 @@ class HealedFault {
   // After a change of the context. A fault that has slowed no NIC, such as a slow path, ends with its schedule.
   void follow(uint64_t speed, bool has_schedule, uint64_t time_us) {
     is_far_worse_ = 2 * speed < first_speed_ || (is_dead_nic(speed) && !is_dead_nic(first_speed_));
+    is_far_better_ = speed > 2 * first_speed_ && !is_dead_nic(speed);
     has_slowed_nic_ |= speed < NicHealth::kFullSpeed;
     const bool has_ended = speed == NicHealth::kFullSpeed && (has_slowed_nic_ || !has_schedule);
     ended_us_ = has_ended ? std::optional(ended_us_.value_or(time_us)) : std::nullopt;
   }
 
+  // After the judge's verdict. Failover may equal a plan at one speed of a NIC and be far behind it at another. A plan
+  // that has only tied was harmless to try, so that verdict needs no backoff.
+  void take_verdict(const StudySummary& study) {
+    constexpr double kTie = 1.1;
+    const double offered = study.entrants[1].measured;
+    has_tied_ = offered > 0 && offered < kTie * study.entrants[0].measured;
+  }
+
   // Whether to drop the fault's study, so that the next healing schedule runs at once and is judged anew.
   bool outdates(const StudySummary& study, uint64_t time_us) const {
     const bool has_lost = study.settled && study.running == 0;
+    if (has_lost && has_tied_ && (is_far_better_ || ended_us_.has_value())) return true;
     return is_far_worse_ || (ended_us_.has_value() && (!has_lost || time_us > *ended_us_ + kBackoffUs));
   }
 
@@ -38,6 +48,8 @@ class HealedFault {
   uint64_t first_speed_;
   bool has_slowed_nic_ = first_speed_ < NicHealth::kFullSpeed;
   bool is_far_worse_ = false;
+  bool is_far_better_ = false;
+  bool has_tied_ = false;
   std::optional<uint64_t> ended_us_;
 };
 

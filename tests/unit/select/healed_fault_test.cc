@@ -40,6 +40,23 @@ TEST(HealedFault, AWinEndsWithTheFaultAndALossAfterTheBackoff) {
   EXPECT_TRUE(fault.outdates(settled_on(0), kBackoff + 6));
 }
 
+TEST(HealedFault, ATieHoldsOnlyNearItsSpeedAndAClearLossLonger) {
+  for (const auto& [offered, is_tie] : {std::pair(1.02, true), std::pair(1.3, false), std::pair(0.0, false)}) {
+    StudySummary lost = settled_on(0);
+    lost.entrants.resize(2);
+    lost.entrants[0].measured = 1;
+    lost.entrants[1].measured = offered;
+    HealedFault fault(kFull / 10);
+    fault.take_verdict(lost);
+    fault.follow(kFull / 8, true, 1);
+    EXPECT_FALSE(fault.outdates(lost, 1));
+    for (const uint64_t speed : {kFull / 2, kFull}) {
+      fault.follow(speed, true, 2);
+      EXPECT_EQ(fault.outdates(lost, 2), is_tie) << offered;
+    }
+  }
+}
+
 TEST(HealedFault, AFaultThatReturnsRestartsTheBackoff) {
   HealedFault fault(kFull / 2);
   fault.follow(kFull, false, 1);
