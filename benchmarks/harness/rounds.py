@@ -30,6 +30,7 @@ class Contender:
     batch: Callable[[str, int, int], Timing]
     check: Callable[[str, int], None]
     covers: Callable[[str], bool] = lambda collective: True
+    is_library: bool = True  # False: a limit, beside which no library counts as hopeless
 
 
 def from_server(server: LoopServer, collectives: Sequence[str]) -> Contender:
@@ -84,8 +85,10 @@ class Rounds:
             for cell in self._cells:
                 if contender.covers(cell[0]):
                     self._guard(contender, lambda who=contender, at=cell: self._estimate(who, at))  # type: ignore[misc]
+        limits = {contender.name for contender in self._contenders if not contender.is_library}
         for (name, cell), seconds in self._estimates.items():
-            best = min(other for (_, where), other in self._estimates.items() if where == cell)
+            others = (other for (who, where), other in self._estimates.items() if where == cell and who not in limits)
+            best = min(others, default=seconds)
             if seconds > HOPELESS_BATCHES * self._seconds and seconds > HOPELESS * best:
                 self.hopeless.append((name, cell))
             else:

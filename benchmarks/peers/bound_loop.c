@@ -116,6 +116,9 @@ static void sum_four(float* restrict a, float* restrict b, float* restrict c, fl
 }
 
 static int copy(struct loop_rank* self, enum loop_collective collective, size_t elements) {
+  if (collective == LOOP_BROADCAST && self->rank == 0) {
+    return 0;
+  }
   int blocks = collective == LOOP_ALLTOALL ? self->ranks : collective == LOOP_ALLGATHER ? self->ranks - 1 : 1;
   memcpy(self->output, self->buffer, (size_t)blocks * elements * sizeof(float));
   return 0;
@@ -152,6 +155,7 @@ static void stop(struct loop_rank* self) { (void)self; }
 static size_t scattered_at(const struct loop_rank* self, size_t elements) { return (size_t)self->rank * elements; }
 
 int main(int argc, char** argv) {
-  const struct loop_library library = {start, allocate, getenv("THESEUS_BENCH_COPY") ? copy : run, barrier, maximum, stop, scattered_at};
+  const struct loop_library library = {start, allocate,    getenv("THESEUS_BENCH_COPY") ? copy : run, barrier, maximum,
+                                       stop,  scattered_at};
   return loop_main(&library, argc, argv);
 }

@@ -77,7 +77,7 @@ def planned(given: argparse.Namespace, missing: dict[str, str]) -> list[LoopServ
 def contender_of(server: LoopServer) -> Contender:
     """The single copy has no result to check."""
     if server.name == ours.COPY:
-        return Contender(server.name, server.batch, lambda collective, size: None)
+        return Contender(server.name, server.batch, lambda collective, size: None, is_library=False)
     return from_server(server, ["allreduce"] if server.name == ours.BOUND else COLLECTIVES)
 
 

@@ -19,7 +19,7 @@ from benchmarks.tuning.tuner_rank import FROM_ITERATION
 from theseus_py import spawn
 
 TRIALS_END_BY = 60
-# The paper settles nine variants in so many iterations of training, each of which makes several calls.
+# The paper settles nine variants in 18 iterations of training. An iteration here is one call, unless it says otherwise.
 PAPER_ITERATIONS, CALLS_AN_ITERATION = 18, 8
 
 
@@ -97,13 +97,15 @@ def judge(case: Case, report: dict[str, Any]) -> tuple[list[str], list[Result]]:
 
     early = max(times[name] for each in runs for name in each["in_use"]) / times[best]
     iterations = max(each["iterations"] for each in runs)
+    trials = max(each["first_trials"] / each["first_candidates"] for each in runs)
     steps = [each["iterations"] / CALLS_AN_ITERATION for each in runs]
     tried = f"{min(each['candidates'] for each in runs)} or more variants"
     results += [
         Result(f"{case}: choice from iteration {FROM_ITERATION} on over the best", early, 1.03, "x"),
         Result(f"{case}: iterations until the trials have ended", iterations, TRIALS_END_BY, ""),
+        Result(f"{case}: iterations for 9 candidates", 9 * trials, PAPER_ITERATIONS, ""),
         Result(
-            f"{case}: the same at {CALLS_AN_ITERATION} calls each, for {tried}",
+            f"{case}: iterations of {CALLS_AN_ITERATION} calls until settled, for {tried}",
             max(steps),
             PAPER_ITERATIONS,
             "",

@@ -182,13 +182,14 @@ class Recovery:
         measured_at = max(*state.probed_at, state.still_slow_at if self._seen.has_fast_bursts else -math.inf)
         blind = bool(state.underloads) and now - max(state.changed_at, measured_at) >= settings.blind_recovery * backoff
         slow = self._slow_ways(state) if self._probing else []
-        if self._paths.are_too_fast or any(state.probed_at[way] >= state.raise_due_at for way in slow):
+        is_put_off = any(state.probed_at[way] >= state.raise_due_at for way in slow)
+        if is_put_off or (self._paths.are_too_fast and not slow):
             state.raise_due_at = math.inf
         elif self._probing and (blind or state.raise_due_at <= now):
             # A wrong raise slows whole calls, so a probe gets the chance to put it off for another period.
             state.raise_due_at = min(state.raise_due_at, now)
             blind = now - state.raise_due_at >= settings.confirm_timeout
-        if slow:
+        if slow and now - state.raise_due_at < settings.confirm_timeout:
             return False  # plans also underload a NIC on purpose, and a probe has measured this one
         if not blind and not self._is_underloaded(now, state, min(backoff, _MAX_UNDERLOAD_SECONDS)):
             return False

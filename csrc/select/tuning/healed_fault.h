@@ -30,9 +30,9 @@ class HealedFault {
   }
 
   // After the judge's verdict. Failover may equal a plan at one speed of a NIC and be far behind it at another. A plan
-  // that has only tied was harmless to try, so that verdict needs no backoff.
+  // that has only tied costs little even if it is tried again and again, so that verdict needs no backoff.
   void take_verdict(const StudySummary& study) {
-    constexpr double kTie = 1.1;
+    constexpr double kTie = 1.05;
     const double offered = study.entrants[1].measured;
     has_tied_ = offered > 0 && offered < kTie * study.entrants[0].measured;
   }

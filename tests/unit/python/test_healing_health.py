@@ -621,12 +621,13 @@ def test_health_rises_without_evidence_if_no_probe_answers():
     assert bench.degraded() == {}
 
 
-def test_a_slow_probe_puts_a_raise_off_and_a_later_repair_is_found():
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_a_slow_probe_puts_a_raise_off_and_a_later_repair_is_found(is_answered):
     bench, flows = overdue_raise()
     outward = next(flow for flow in bench.monitor.probes if flow.src == 1)
     bench.monitor.step(bench.now, flows, {outward: Probe(0.2, 0.3)})
-    assert not bench.run(15, flows)
+    assert not bench.run(12.5, flows)
     for _ in range(3):
-        bench.monitor.step(bench.now, flows, dict.fromkeys(bench.monitor.probes, 1.0))
-        bench.run(0.1, flows)
+        bench.monitor.step(bench.now, flows, dict.fromkeys(bench.monitor.probes if is_answered else (), 1.0))
+        bench.run(0.1 if is_answered else 0.6, flows)
     assert bench.degraded() == {}
