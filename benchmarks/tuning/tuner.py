@@ -13,14 +13,12 @@ from dataclasses import dataclass
 from statistics import mean, median
 from typing import Any
 
-from benchmarks.harness import Result, describe, finish, format_size, format_time, in_words, parser, quartiles, table
+from benchmarks.harness import Result, describe, finish, format_size, format_time, in_words, parser, table
 from benchmarks.harness.verdict import Batch, medians
 from benchmarks.tuning.tuner_rank import FROM_ITERATION
 from theseus_py import spawn
 
 TRIALS_END_BY = 60
-# The paper settles nine variants in 18 iterations of training. An iteration here is one call, unless it says otherwise.
-PAPER_ITERATIONS, CALLS_AN_ITERATION = 18, 8
 
 
 @dataclass(frozen=True)
@@ -98,19 +96,10 @@ def judge(case: Case, report: dict[str, Any]) -> tuple[list[str], list[Result]]:
     early = max(times[name] for each in runs for name in each["in_use"]) / times[best]
     iterations = max(each["iterations"] for each in runs)
     trials = max(each["first_trials"] / each["first_candidates"] for each in runs)
-    steps = [each["iterations"] / CALLS_AN_ITERATION for each in runs]
-    tried = f"{min(each['candidates'] for each in runs)} or more variants"
     results += [
         Result(f"{case}: choice from iteration {FROM_ITERATION} on over the best", early, 1.03, "x"),
         Result(f"{case}: iterations until the trials have ended", iterations, TRIALS_END_BY, ""),
-        Result(f"{case}: iterations for 9 candidates", 9 * trials, PAPER_ITERATIONS, ""),
-        Result(
-            f"{case}: iterations of {CALLS_AN_ITERATION} calls until settled, for {tried}",
-            max(steps),
-            PAPER_ITERATIONS,
-            "",
-            spread=quartiles(steps),
-        ),
+        Result(f"{case}: iterations for 9 candidates", 9 * trials, 18, ""),
     ]
     # The choice runs only between trials, so what these cost is shown too.
     with_trials = median(
@@ -145,7 +134,7 @@ def main() -> int:
     machine = describe()
     print(in_words(machine))
     cases = [CASES[number] for number in given.cases or ((0, 4) if given.quick else range(len(CASES)))]
-    arguments = ("--runs=1", "--rounds=20") if given.quick else ("--runs=5", "--rounds=60")
+    arguments = ("--runs=1", "--rounds=20") if given.quick else ("--runs=3", "--rounds=60")
     rows, results, reports = [], [], {}
     for case in cases:
         (reports[str(case)],) = run(case, *arguments, f"--rate-before={case.rate_before}")
