@@ -82,8 +82,8 @@ bool is_expected_to_win(const Variant& variant) {
 // No rank can be done before all have come.
 bool needs_all_ranks(Collective collective) { return has_plans(collective) && !is_rooted(collective); }
 
-Judge::Side side_at(const RoundTimes& times, size_t block) {
-  return {{times.shortest[block], times.shortest[block + 1]}, {times.longest[block], times.longest[block + 1]}};
+Judge::Side side_of(const RoundTimes& times, size_t block, size_t other) {
+  return {{times.shortest[block], times.shortest[other]}, {times.longest[block], times.longest[other]}};
 }
 
 size_t shortest_block(double seconds) {
@@ -340,16 +340,13 @@ void Study::begin_pair(size_t nominee) {
 
 // A usual pair runs the choice three times with its warm-up, each at many times the nominee's cost. A disturbance of
 // the single request can let the nominee win wrongly, but only beside a very slow NIC, and until a rematch.
-void Study::begin_pair_with_one_request(size_t nominee) {
+void Study::begin_one_request(const Judge::Side& nominee_times) {
+  nominee_times_ = nominee_times;
   warm_ = choice_;
-  begin_round(Purpose::PairWithOneRequest, {choice_, choice_, nominee, nominee}, 1);
-  round_.skip_block();
+  begin_round(Purpose::OneRequest, {choice_}, 1);
 }
 
-void Study::conclude_pair(const Round& round, const RoundTimes& agreed, size_t nominee) {
-  const size_t first = round.entrant_of(0) == nominee ? 0 : 2;
-  const Judge::Side holder = side_at(agreed, 2 - first);
-  const Judge::Side challenger = side_at(agreed, first);
+void Study::conclude_pair(const Judge::Side& holder, const Judge::Side& challenger, size_t nominee) {
   if (choice_ != 0 && std::ranges::max(holder.longest) == 0) {
     // The choice has not run, as when its policy no longer allows it.
     summary_.entrants[std::exchange(choice_, 0)].standing = Standing::Slower;
@@ -369,7 +366,7 @@ void Study::conclude_pair(const Round& round, const RoundTimes& agreed, size_t n
     judge_ = Judge(needs_all_ranks(summary_.collective));
     held = offered = std::ranges::min(challenger.shortest);
     if (!avoids_default_ || ratio > 0)
-      return std::exchange(expects_large_gain_, false) ? begin_pair_with_one_request(nominee) : begin_pair(nominee);
+      return std::exchange(expects_large_gain_, false) ? begin_one_request(challenger) : begin_pair(nominee);
     verdict = Judge::Verdict::Won;
   }
   const bool leads = verdict == Judge::Verdict::Open ? ratio > 0 && ratio < 1 : verdict == Judge::Verdict::Won;
@@ -396,13 +393,11 @@ void Study::conclude(RoundTimes times) {
       if (times.shortest[block] > 0) times.shortest[block] = times.longest[block];
     }
   }
-  if (purpose_ == Purpose::PairWithOneRequest) {
-    times.shortest[0] = times.shortest[1];
-    times.longest[0] = times.longest[1];
-  }
-  if (purpose_ == Purpose::Pair || purpose_ == Purpose::PairWithPast || purpose_ == Purpose::PairWithOneRequest) {
-    if (nominee_.has_value()) conclude_pair(round, times, *nominee_);
-    return;
+  if (purpose_ == Purpose::Pair || purpose_ == Purpose::PairWithPast || purpose_ == Purpose::OneRequest) {
+    if (!nominee_.has_value()) return;
+    if (purpose_ == Purpose::OneRequest) return conclude_pair(side_of(times, 0, 0), nominee_times_, *nominee_);
+    const size_t first = round.entrant_of(0) == nominee_ ? 0 : 2;
+    return conclude_pair(side_of(times, 2 - first, 3 - first), side_of(times, first, first + 1), *nominee_);
   }
   const std::vector<float> agreed = transfer_times_.of(round, times);
   // The times say nothing about a champion that has come in since.

@@ -89,7 +89,7 @@ class Study {
   const StudySummary& summary() const { return summary_; }
 
  private:
-  enum class Purpose : uint8_t { Calibration, Race, Pair, PairWithPast, PairWithOneRequest, Watch };
+  enum class Purpose : uint8_t { Calibration, Race, Pair, PairWithPast, OneRequest, Watch };
 
   bool is_trying() const { return !round_.empty() && purpose_ != Purpose::Calibration && purpose_ != Purpose::Watch; }
 
@@ -107,8 +107,8 @@ class Study {
   void end_race();
   void nominate(size_t entrant);
   void begin_pair(size_t nominee);
-  void begin_pair_with_one_request(size_t nominee);
-  void conclude_pair(const Round& round, const RoundTimes& agreed, size_t nominee);
+  void begin_one_request(const Judge::Side& nominee_times);
+  void conclude_pair(const Judge::Side& holder, const Judge::Side& challenger, size_t nominee);
   void take_ratios(const Round& round, std::span<const float> agreed);
   void conclude_watch(const Round& round, std::span<const float> agreed);
   void promote_winner(size_t least_blocks);
@@ -132,6 +132,7 @@ class Study {
   TransferTimes transfer_times_;
   std::optional<size_t> nominee_;
   Judge judge_;
+  Judge::Side nominee_times_{};  // of its last pair, with which one request of the choice is compared
 
   Watch watch_;
   size_t last_rival_ = 0;

@@ -214,6 +214,13 @@ TEST(Judge, OneCallOverAFarSlowerNicCanShowTheGain) {
   }
 }
 
+TEST(Judge, ThatCallIsComparedWithTheTimesThatThePlanHas) {
+  Job job({}, {}, /*delay=*/0);
+  job.switch_first(published("heal.1"), 0, /*has_dead_nic=*/false, /*least_speed=*/0.1);
+  // A warm-up and two blocks, and the call that finds the verdict.
+  EXPECT_EQ(job.settle(by_label({{"default", 1}}, 0.12)).at("heal.1"), 4);
+}
+
 TEST(Judge, OneCallThatShowsNoLargeGainDecidesNothing) {
   for (const auto& [healed, kept] : {std::pair(0.05, "heal.1"), std::pair(0.3, "default")}) {
     Job job({});
