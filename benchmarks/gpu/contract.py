@@ -7,8 +7,17 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.gpu.row import BAD, GOOD, LEFT_OUT, Row, shorten
+from theseus_py.check.row import BAD, GOOD, LEFT_OUT, Row, shorten
 
+# Those that run on every driver, by the name of their part.
+SUITES = {
+    "devices": "DeviceContract",
+    "memory": "MemoryContract",
+    "ipc": "IpcContract",
+    "streams": "StreamContract",
+    "graphs": "GraphContract",
+    "kernels": "KernelContract",
+}
 _RESULT = re.compile(r"\[ +(OK|FAILED|SKIPPED) +\] Drivers/\w+\.(\w+)/.* \((\d+ ms)\)")
 _VERDICTS = {"OK": GOOD, "FAILED": BAD, "SKIPPED": LEFT_OUT}
 

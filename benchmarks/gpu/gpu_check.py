@@ -1,8 +1,6 @@
-"""Everything about GPUs that a machine with one or more of them can tell, in one table and at most 6 minutes.
+"""The parts of `theseus check --thorough`, and the tests of the CUDA driver's contract, in one table.
 
-The contract of the seam to CUDA on the real driver; all collectives at 8 B to 1 GB, several ranks on one GPU and one
-rank each, against the real NCCL; generated against interpreted kernels; thread blocks against bandwidth; ceilings;
-compute-sanitizer. Each part has a process and a time of its own: a hang or a crash costs a row, not the table.
+It takes at most 6 minutes. Those tests and the model of NCCL are only in the sources, so the command lacks them.
 """
 
 from __future__ import annotations
@@ -10,18 +8,26 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from benchmarks.gpu.parts import Plan, parts_of
-from benchmarks.gpu.row import BAD, GOOD, LEFT_OUT, Row, markdown, text
-from benchmarks.gpu.runner import ROOT, Part, part_environment, run_parts
+from benchmarks.gpu import references
+from benchmarks.gpu.contract import SUITES
 from benchmarks.harness import describe, in_words, parser, write_json
+from theseus_py import device, gpu_model
+from theseus_py.check.gpu.collectives import beside_model
+from theseus_py.check.gpu.data import Case
+from theseus_py.check.gpu.parts import BUDGET, Plan, parts_of
+from theseus_py.check.row import BAD, GOOD, LEFT_OUT, Row
+from theseus_py.check.runner import Part, run_parts, run_together
+from theseus_py.errors import TheseusError
 
-BUDGET = 350.0
+TEST_DRIVERS = Path(__file__).resolve().parents[2] / "build" / "tests" / "test_drivers"
+LOOK_SECONDS = 60.0
 QUICK_BUDGET = 100.0
 
 
@@ -42,25 +48,64 @@ def arguments() -> argparse.Namespace:
     return given
 
 
-def look(kind: str) -> dict[str, Any]:
-    """What GPUs there are, asked in a process of its own; or {"missing": one sentence}."""
-    command = [sys.executable, "-m", "benchmarks.gpu.look"]
+def list_gpus() -> Iterator[Row]:
+    """A part, whose row has the GPUs and their compiler."""
+    driver = device.driver()
     try:
-        done = subprocess.run(
-            command,
-            cwd=ROOT,
-            env=part_environment({"THESEUS_DEVICE": kind}),
-            capture_output=True,
-            text=True,
-            timeout=60,
-        )
-    except subprocess.TimeoutExpired:
-        return {"missing": "the CUDA driver did not answer in a minute"}
-    if done.returncode != 0:
-        lines = done.stderr.strip().splitlines() or [f"it ended with {done.returncode}"]
-        return {"missing": lines[-1]}
-    found: dict[str, Any] = json.loads(done.stdout)
-    return found
+        compiler = f"Kernels by {driver.compiler_identity(0)}."
+    except TheseusError as error:
+        compiler = f"No kernels: {error.message}"
+    gpus = [asdict(device.describe(ordinal)) for ordinal in range(device.count())]
+    yield Row("GPUs", "all", values={"gpus": gpus, "compiler": compiler})
+
+
+def all_parts(plan: Plan) -> Iterator[Part]:
+    """The contract comes first, since the others stand on it."""
+    tests = {"program": str(TEST_DRIVERS), "driver": "emulator" if plan.emulated else "real"}
+    for name, suite in SUITES.items():
+        part = {"part": f"contract: {name}", "suite": suite, **tests}
+        yield Part(part["part"], "benchmarks.gpu.contract", "run_suite", plan.limit(25), part)
+    yield from parts_of(plan)
+
+
+def beside_nccls_model(row: Row, gpus: list[dict[str, Any]]) -> Row:
+    """For an AllReduce of NCCL: its ring under the better protocol, which is what it runs without NVLS and LL128."""
+    if not (row.part.startswith("NCCL ") and row.what.startswith("all_reduce") and row.verdict == GOOD):
+        return row
+    case, kind = (
+        Case("all_reduce", len(gpus), row.values["bytes"] // 4),
+        gpu_model.Gpus.named(gpus[0]["name"], gpus[0]["sm"]),
+    )
+    rings = (references.nccl_ring(case.bytes, each, case.ranks) for each in (references.SIMPLE, references.LL))
+    return beside_model(row, case, min(gpu_model.kernel_time(ring, kind).seconds for ring in rings))
+
+
+def cells_of(row: Row) -> list[str]:
+    """As the table shows it."""
+    verdict = row.verdict if not row.note else f"{row.verdict}: {row.note}"
+    return [row.part, row.what, row.measured, row.modelled, row.against, verdict]
+
+
+HEADERS = ["part", "what", "measured", "modelled", "against", "verdict"]
+
+
+def text(rows: list[Row]) -> str:
+    """The table for a terminal; the last column may be long."""
+    cells = [HEADERS, *(cells_of(row) for row in rows)]
+    widths = [max(len(line[column]) for line in cells) for column in range(len(HEADERS) - 1)]
+    cells.insert(1, ["-" * width for width in (*widths, len(HEADERS[-1]))])
+    return "\n".join(
+        "  ".join([*(cell.ljust(width) for cell, width in zip(line, widths, strict=False)), line[-1]]) for line in cells
+    )
+
+
+def markdown(rows: list[Row]) -> str:
+    """The table for a page of the docs."""
+
+    def line(cells: list[str]) -> str:
+        return "| " + " | ".join(cell.replace("|", "\\|").replace("\n", " ") for cell in cells) + " |"
+
+    return "\n".join([line(HEADERS), line(["---"] * len(HEADERS)), *(line(cells_of(row)) for row in rows)])
 
 
 def header(found: dict[str, Any], emulated: bool) -> list[str]:
@@ -85,15 +130,15 @@ def summary(rows: list[Row], seconds: float) -> str:
 def main() -> int:
     """Run the parts and print the table."""
     given = arguments()
-    kind = "cuda-emu" if given.emulated else "cuda"
-    os.environ["THESEUS_DEVICE"] = kind
-    found = look(kind)
-    if "missing" in found:
-        print(f"No GPU to check: {found['missing']} (--emulated runs the same on emulated ones.)")
+    os.environ["THESEUS_DEVICE"] = "cuda-emu" if given.emulated else "cuda"
+    (looked,) = run_together([Part("GPUs", "benchmarks.gpu.gpu_check", "list_gpus", LOOK_SECONDS)], LOOK_SECONDS)
+    if looked.failure:
+        print(f"No GPU to check: {looked.failure} (--emulated runs the same on emulated ones.)")
         return 1 if given.check else 0
-    plan = Plan(given.emulated, given.quick, len(found["gpus"]), ROOT / "build")
+    found = looked.rows[0].values
+    plan = Plan(given.emulated, given.quick, len(found["gpus"]))
     wanted = tuple(given.parts) if given.parts else ("",)
-    parts = [part for part in parts_of(plan) if part.name.startswith(wanted)]
+    parts = [part for part in all_parts(plan) if part.name.startswith(wanted)]
     if given.list:
         print("\n".join(f"{part.name}: {part.seconds:.0f} s at most" for part in parts))
         return 0
@@ -105,7 +150,7 @@ def main() -> int:
         print(f"[{number + 1}/{len(parts)}] {part.name}", file=sys.stderr, flush=True)
 
     start = time.monotonic()
-    run_parts(parts, given.seconds, rows.append, on_start)
+    run_parts(parts, given.seconds, lambda row: rows.append(beside_nccls_model(row, found["gpus"])), on_start)
     end = summary(rows, time.monotonic() - start)
     if given.out is not None:
         given.out.write_text("\n\n".join([*said, markdown(rows), end]) + "\n")

@@ -110,7 +110,7 @@ class Training(Cluster):
 
     def _environment(self, host: int, flops: float) -> dict[str, str]:
         state = self.folder / f"host{host}"
-        state.mkdir(0o700)
+        state.mkdir(0o700, exist_ok=True)  # a later job finds the verdicts
         return environment_of(self.release, state, host, self.bed.shape.interfaces(), flops, self._verbs) | self._site
 
     def steps(self, program: Program) -> list[Step]:

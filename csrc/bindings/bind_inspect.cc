@@ -12,6 +12,7 @@
 #include "observe/counters.h"
 #include "schedule/fixed_order.h"
 #include "select/cost/choose.h"
+#include "transport/process_nics.h"
 
 namespace py = pybind11;
 
@@ -88,6 +89,31 @@ std::vector<std::pair<std::string, std::vector<std::string>>> local_rails() {
   return rails;
 }
 
+py::dict nic_details(const Attachment& interface, const Attachment* rdma) {
+  const Attachment& used = rdma != nullptr ? *rdma : interface;
+  py::dict nic;
+  nic["name"] = interface.name;
+  nic["address"] = used.address.valid() ? used.address.ip_string() : "";
+  nic["prefix"] = used.prefix;
+  nic["is_down"] = used.down;
+  nic["port"] = rdma != nullptr ? rdma->name : "";
+  const auto address = rdma != nullptr ? verbs::port_named(rdma->name)->address() : verbs::PortAddress();
+  nic["port_mtu"] = address.ok() && address->mtu > 0 ? 128U << address->mtu : 0U;
+  return nic;
+}
+
+// The NICs that a communicator would have, and why it would not use RDMA.
+py::tuple describe_local_nics() {
+  Peer self;
+  check(describe_nics(self));
+  py::list nics;
+  for (size_t rail = 0; rail < self.attachments.size(); ++rail) {
+    if (self.attachments[rail].origin == Attachment::Origin::Doubtful) continue;
+    nics.append(nic_details(self.attachments[rail], self.rdma.usable ? &self.rdma.ports[rail] : nullptr));
+  }
+  return py::make_tuple(nics, self.rdma.why_not);
+}
+
 py::dict choose_algorithm(int collective, uint64_t bytes, int ranks, int hosts, int rails, const std::string& algo,
                           const py::handle& gpus) {
   if (collective < 0 || collective >= kCollectives) {
@@ -147,6 +173,7 @@ void bind_inspect(py::module_& module) {
   module.def("note_root", &note_root);
   module.def("interfaces_despite_nccl", &interfaces_despite_nccl);
   module.def("local_rails", &local_rails);
+  module.def("describe_local_nics", &describe_local_nics);
   module.def("explain", &choose_algorithm, py::arg("collective"), py::arg("bytes"), py::arg("ranks"), py::arg("hosts"),
              py::arg("rails"), py::arg("algo") = "", py::arg("gpus") = py::none());
   module.def("runtime_path", &runtime_path);

@@ -9,9 +9,13 @@ from theseus_py.testbed import Testbed, missing
 
 
 @pytest.fixture
-def nodes(tmp_path):
-    """Two hosts with two NICs of 100 Mbit/s each."""
+def virtual_hosts():
     if os.geteuid() != 0 or [line for line in missing() if not line.startswith("strict priorities")]:
         pytest.skip("the recipes need virtual hosts and several users: install pyroute2 and run as root")
+
+
+@pytest.fixture
+def nodes(virtual_hosts, tmp_path):
+    """Two hosts with two NICs of 100 Mbit/s each."""
     with Testbed(hosts=2, nics=2, rate="100mbit") as bed:
         yield Nodes(bed, tmp_path)

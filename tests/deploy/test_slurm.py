@@ -1,13 +1,16 @@
-"""The batch script on the real slurmctld and slurmd."""
+"""The batch script and `theseus check` on the real slurmctld and slurmd."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from pathlib import Path
 
 import pytest
-from deploy.nodes import RECIPES
+from deploy.nodes import RECIPES, Nodes
+
+from theseus_py.testbed import Testbed
 
 pytestmark = pytest.mark.skipif(
     not all(Path(each).exists() for each in ("/usr/sbin/slurmctld", "/usr/sbin/slurmd", "/usr/bin/sbatch")),
@@ -30,15 +33,15 @@ MpiDefault=none
 MailProg=/bin/true
 SchedulerParameters=batch_sched_delay=0
 SlurmdParameters=config_overrides
-NodeName=host[0-1] CPUs=1
+NodeName=host[0-{last}] CPUs=1
 PartitionName=all Nodes=ALL Default=YES
 """
 
 
 class Slurm:
     def __init__(self, nodes):
-        self.nodes, folder = nodes, nodes.folder
-        (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder))
+        self.nodes, folder, hosts = nodes, nodes.folder, nodes.bed.shape.hosts
+        (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder, last=hosts - 1))
         # Virtual hosts have no cgroups, and only the plugin for version 1 starts without them.
         (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
         rails = ",".join(nodes.bed.shape.interfaces())
@@ -50,9 +53,11 @@ class Slurm:
         nodes.start(0, "munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files)
         nodes.until((folder / "munge.socket").exists, "munged does not start")
         nodes.start(0, "slurmctld", "-D", environment=self.environment)
-        for host in (0, 1):
+        for host in range(hosts):
             nodes.start(host, "slurmd", "-D", environment=self.environment)
-        nodes.until(lambda: self.run("sinfo", "--noheader", "--format=%D %t") == "2 idle\n", "the nodes are not idle")
+        nodes.until(
+            lambda: self.run("sinfo", "--noheader", "--format=%D %t") == f"{hosts} idle\n", "the nodes are not idle"
+        )
 
     def run(self, *command):
         return self.nodes.run(0, *command, environment=self.environment)
@@ -137,3 +142,43 @@ def test_a_cancelled_job_leaves_a_report_that_names_its_slow_nic(slurm):
     for excluded in (drained, ""):
         held = slurm.run("sbatch", "--parsable", "--hold", f"--exclude={excluded}", "--wrap=true").strip()
         assert re.search(r"ExcNodeList=(\w*)", slurm.run("scontrol", "show", "job", held))[1] == excluded
+
+
+def checked(slurm):
+    """Returns the exit status of `theseus check` on all nodes, its output and its JSON file."""
+    nodes = slurm.nodes
+    command = "srun", f"--nodes={nodes.bed.shape.hosts}", "theseus", "check"
+    started = nodes.start(0, *command, environment=slurm.environment)
+    status = started.process.wait(400)
+    assert (nodes.folder / "theseus-check.html").exists(), started.output()
+    return status, started.output(), json.loads((nodes.folder / "theseus-check.json").read_text())
+
+
+@pytest.mark.realtime
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("virtual_hosts")
+def test_the_check_names_nothing_on_a_healthy_cluster_and_then_each_of_five_faults(tmp_path):
+    with Testbed(hosts=8, nics=3, rate="50mbit") as bed:
+        slurm = Slurm(Nodes(bed, tmp_path))
+        status, said, result = checked(slurm)
+        assert (status, result["findings"], result["exclude"]) == (0, [], []), said
+        assert [row["verdict"] for row in result["parts"]] == ["ok"] * 5, said
+        assert "Run your job with: theseus run --replace-gloo -- PROGRAM" in said
+
+        bed.cap(1, 1, 0.5)
+        bed.set_link(2, 2, up=False)
+        bed.set_port(4, 1, switch=2)
+        bed.set_port(4, 2, switch=1)
+        assert slurm.nodes.run(5, "ip", "link", "set", "eth2", "mtu", "1400") is not None
+        bed.set_port(7, 1, mtu=1300)
+        status, said, result = checked(slurm)
+    assert sorted((each["host"], each["nic"], each["kind"]) for each in result["findings"]) == [
+        ("host1", "eth1", "nic_slow"),
+        ("host2", "eth2", "link_down"),
+        ("host4", "eth1", "miscabled"),
+        ("host4", "eth2", "miscabled"),
+        ("host5", "eth2", "wrong_mtu"),
+        ("host7", "eth1", "path_mtu"),
+    ], said
+    assert status == 1 and "--exclude=host1,host2,host4,host5,host7" in said, said
+    assert [row["verdict"] for row in result["parts"]] == ["ok"] * 5, said

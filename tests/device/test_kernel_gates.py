@@ -22,6 +22,7 @@ from benchmarks.gpu import sass
 from benchmarks.gpu.gpu_model import with_counts
 from benchmarks.rigs.nvrtc import Nvrtc
 from theseus_py import _core, gpu_model
+from theseus_py.check.gpu import kernels, rates
 
 pytestmark = pytest.mark.skipif(sass.find_nvdisasm() is None, reason="no nvdisasm: pip install nvidia-cuda-nvdisasm")
 
@@ -163,3 +164,11 @@ def test_a_slow_loop_is_seen(nvrtc: Nvrtc) -> None:
     }"""
     (loop,) = sass.count(sass.disassemble(nvrtc.compile(text, {}, 90).cubin)).vector_loops
     assert (loop.in_flight, loop.system_fences) == (1, 1)
+
+
+@pytest.mark.parametrize("sm", [80, 90])
+def test_the_kernels_that_measure_a_gpu_fit_their_thread_blocks(nvrtc: Nvrtc, sm: int) -> None:
+    compiled = nvrtc.compile(kernels.source_of(rates.KERNELS), kernels.HEADERS, sm)
+    assert (compiled.spill_bytes, compiled.stack_bytes) == (0, 0)
+    assert compiled.registers * rates.THREADS <= 1 << 16
+    assert all(f".entry {name}(" in compiled.ptx for name in rates.NAMES)

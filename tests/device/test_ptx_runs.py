@@ -12,10 +12,10 @@ import pytest
 from device.kernels import ARCHITECTURES, EVERY
 from emu.program import run_emulated
 
-from benchmarks.gpu.row import GOOD, Row
-from benchmarks.gpu.runner import Part, run_part
 from benchmarks.rigs.nvrtc import Nvrtc
 from benchmarks.rigs.ptx_compiler import RUNNER, install
+from theseus_py.check.row import GOOD, Row
+from theseus_py.check.runner import Part, run_part
 
 LIMIT = 900  # seconds
 TURING = 75  # has no arithmetic on pairs, and so other code
@@ -33,7 +33,9 @@ def arithmetic(settings: dict[str, str], **arguments: list[str]) -> str:
     """Return what gpu_check's part of that name finds wrong."""
     rows: list[Row] = []
     run_part(
-        Part("arithmetic", "benchmarks.gpu.arithmetic", "against_host", LIMIT, arguments, settings), LIMIT, rows.append
+        Part("arithmetic", "theseus_py.check.gpu.arithmetic", "against_host", LIMIT, arguments, settings),
+        LIMIT,
+        rows.append,
     )
     assert rows
     return "\n".join(f"{row.what}: {row.note}" for row in rows if row.verdict != GOOD)

@@ -1,7 +1,7 @@
 """Tries Theseus's GPU path on this machine, and remembers the verdict that THESEUS_DEVICE=auto goes by.
 
 Everything that touches CUDA runs in a child process with a time limit, so that a kernel or a driver that hangs or
-crashes is a failed check and nothing worse.
+crashes is a failed check and nothing worse. The package `cluster` checks many hosts, and `gpu` has further parts.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from theseus_common.locks import lock_within
 from theseus_py.drop_in import has_driver
 from theseus_py.spawn import Layout, RankFailed, Report, python_command, spawn
 
-__all__ = ["TIME_LIMIT", "CheckError", "Gpu", "Machine", "Verdict", "check", "check_once", "stamps", "survey"]
+__all__ = ["TIME_LIMIT", "CheckError", "Gpu", "Machine", "Verdict", "check", "check_once", "survey"]
 
 # With the survey before it and the time to kill the ranks, a check takes less than a minute.
 TIME_LIMIT = 45.0
@@ -89,26 +89,9 @@ def survey() -> Machine | None:
     return found
 
 
-def stamps(machine: Machine) -> dict[str, tuple[int, int]]:
-    """Return, by path, values that change whenever a verdict is stored."""
-    found = {}
-    for gpu in machine.gpus:
-        with contextlib.suppress(OSError):
-            status = os.stat(gpu.path)
-            found[gpu.path] = (status.st_ino, status.st_mtime_ns)
-    return found
-
-
-def check(machine: Machine, time_limit: float = TIME_LIMIT, since: dict[str, tuple[int, int]] | None = None) -> Verdict:
-    """Check the GPUs and store the verdict. Raises CheckError if it cannot be stored.
-
-    If another process has checked them after the `stamps` in `since` were taken, its verdict is returned instead.
-    """
+def check(machine: Machine, time_limit: float = TIME_LIMIT) -> Verdict:
+    """Check the GPUs and store the verdict. Raises CheckError if it cannot be stored."""
     with _locked(machine, time_limit):
-        if since is not None and len(stamps(machine).items() - since.items()) == len(machine.gpus):
-            now = survey()
-            if now is not None and now.is_checked:
-                return min((gpu.verdict for gpu in now.gpus if gpu.verdict), key=lambda verdict: verdict.passed)
         return _check_and_store(machine, time_limit)
 
 

@@ -1,15 +1,11 @@
-"""The child processes of a check: `survey`, `rank RANKS` (one rank), `all RANKS` (all ranks on one thread), or
-`job VARIABLES` (one rank of a launched job; in that JSON object, null removes a variable).
-"""
+"""The child processes of a check: `survey`, `rank RANKS` (one rank), or `all RANKS` (all ranks on one thread)."""
 
 from __future__ import annotations
 
-import hashlib
-import json
 import os
 import sys
 
-from theseus_py.settings import requires_gpu, restore_defaults
+from theseus_py.settings import restore_defaults
 from theseus_py.spawn import die_with_parent, end_with, report
 
 # Settings that describe the machine, and the log level. The others are the job's, such as its agents and its address.
@@ -35,29 +31,6 @@ def _isolate() -> None:
     )
 
 
-def _try_job(variables: dict[str, str | None]) -> None:
-    for name, value in {**variables, **_FIXED_SCHEDULES, "THESEUS_TUNE_FILE": "", "THESEUS_TRACE": ""}.items():
-        if value is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = value
-    import numpy as np
-
-    from theseus_py import Communicator, _core, device, launch
-    from theseus_py.check.trials import try_on_gpus, try_on_host
-
-    gpus = device.count() if requires_gpu() else 0
-    communicator = Communicator.from_env(host_memory=True)
-    host = int.from_bytes(hashlib.sha256(_core.host_identity().encode()).digest()[:7], "big")
-    ranks = np.empty((communicator.ranks, 2), np.int64)
-    communicator.all_gather(np.array([host, gpus], np.int64), ranks)
-    report("progress", hosts=len(set(ranks[:, 0])))
-    try_on_host(communicator)
-    if ranks[:, 1].all():
-        report("progress", on_gpus=True)
-        try_on_gpus([Communicator.from_env(device=launch.discover(os.environ).local_rank % gpus)])
-
-
 def _work(mode: str, argument: str = "") -> None:
     """The settings are changed first, because the library reads them once."""
     if mode == "survey":
@@ -65,9 +38,6 @@ def _work(mode: str, argument: str = "") -> None:
         from theseus_py import _core
 
         report("survey", machine=_core.checked_gpus())
-        return
-    if mode == "job":
-        _try_job(json.loads(argument))
         return
     _isolate()
     from theseus_py import Communicator, device, init_all

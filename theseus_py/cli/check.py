@@ -1,18 +1,18 @@
-"""`theseus check`: tries Theseus's GPU path on this machine and remembers the verdict; in a job, also the network."""
+"""`theseus check`: tries Theseus's GPU path on this machine and keeps the verdict; in a job, checks the cluster."""
 
 from __future__ import annotations
 
 import math
 from collections import Counter
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from theseus_py import check as checks
-from theseus_py.check.network import check_network
 from theseus_py.cli.console import Failure, err, say, warn
 from theseus_py.drop_in import has_driver
-from theseus_py.launch import Place, launched
+from theseus_py.launch import launched
 from theseus_py.settings import environment, setting
 
 
@@ -23,53 +23,41 @@ def register(app: typer.Typer) -> None:
 
 def check(
     time_limit: Annotated[
-        float, typer.Option("--time-limit", help="Seconds after which the check has failed.", metavar="SECONDS")
+        float,
+        typer.Option("--time-limit", help="Seconds after which a part of the check has failed.", metavar="SECONDS"),
     ] = checks.TIME_LIMIT,
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            "--output", help="Write NAME.html and NAME.json (under a launcher: theseus-check).", metavar="NAME"
+        ),
+    ] = None,
+    thorough: Annotated[
+        bool, typer.Option("--thorough", help="Also try every collective, size and type on one host, in 6 minutes.")
+    ] = False,
 ) -> None:
-    """Try Theseus's kernels on this machine's GPUs. Beside a real NCCL, the tuner uses them only after a pass.
+    """Check this machine's GPUs, or under torchrun, mpirun or srun the whole cluster.
 
-    Started by torchrun, mpirun or srun, it first tries the network between the ranks, with a time limit of its own.
-    Exits with 1 when the check fails.
+    Alone, it tries Theseus's kernels, which the tuner uses beside a real NCCL only after a pass. Under a launcher, it
+    also measures every NIC and GPU, traces the cabling, compares NCCL with Theseus and rehearses healing. It then names
+    the hosts to exclude and the command to use. Exits with 1 if it finds a fault or a part fails.
     """
     if not 0 < time_limit < math.inf:
         raise Failure(f"--time-limit is {time_limit:g}: it must be a number of seconds above 0", exit_code=2)
     place = launched(environment())
+    if (place is not None and place.ranks > 1) or output is not None or thorough:
+        from theseus_py.cli.check_cluster import check_and_report
+
+        check_and_report(place, time_limit, output or Path("theseus-check"), is_thorough=thorough)
+        return
     try:
-        machine = checks.survey()
-        if place is not None and place.ranks > 1:
-            _check_job(place, machine, time_limit)
-        elif machine is not None:
-            _check_gpus(machine, time_limit)
-        else:
+        if (machine := checks.survey()) is None:
             say("No NVIDIA GPU is visible, so there is nothing to check: jobs here work on host memory.")
+            return
+        say(f"Checking {names_of(machine)}, for at most {time_limit:g} s.")
+        verdict = checks.check(machine, time_limit)
     except checks.CheckError as error:
         raise Failure(str(error)) from error
-
-
-def _check_job(place: Place, machine: checks.Machine | None, time_limit: float) -> None:
-    """The network comes first, while the ranks are in step. Of the ranks that see the same GPUs, one checks them."""
-    before = checks.stamps(machine) if machine else None
-    if place.rank == 0:
-        say(f"Checking the network between {place.ranks} ranks, for at most {time_limit:g} s.")
-    outcome = check_network(place, machine is not None, time_limit)
-    failure = outcome.failure and f"the check of the network failed on rank {place.rank} {outcome.failure}"
-    if place.rank == 0 and not failure:
-        hosts = f"{outcome.hosts} hosts" if outcome.hosts > 1 else "one host, so no network was tried"
-        say(f"Passed in host memory{' and on GPUs' if outcome.on_gpus else ''}: {place.ranks} ranks on {hosts}.")
-    try:
-        if machine is not None:  # also after a failure, whose cause may be the kernels
-            _check_gpus(machine, time_limit, before)
-    except (Failure, checks.CheckError):
-        if failure:
-            warn(failure)
-        raise
-    if failure:
-        raise Failure(failure)
-
-
-def _check_gpus(machine: checks.Machine, time_limit: float, since: dict[str, tuple[int, int]] | None = None) -> None:
-    say(f"Checking {names_of(machine)}, for at most {time_limit:g} s.")
-    verdict = checks.check(machine, time_limit, since)
     if not verdict.passed:
         raise Failure(f"the check failed with {verdict.reason}", [f"The verdict is kept in {machine.folder}."])
     say(f"Passed. The verdict is kept in {machine.folder}.")

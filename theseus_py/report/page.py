@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
 from collections.abc import Sequence
-from importlib.resources import files
 
 from theseus_common.units import format_duration, format_size
 from theseus_py.record import Bandwidth, Schedule
 from theseus_py.report import words
 from theseus_py.report.chart import chart_of
+from theseus_py.report.frame import document, section, table
 from theseus_py.report.grid import FEW_HOSTS, grid_of
 from theseus_py.report.markup import Html, join, tag
 from theseus_py.report.saving import METHOD
@@ -19,37 +17,19 @@ from theseus_py.report.times import LABELS, bus_bandwidth, time_shares
 
 __all__ = ["page_of"]
 
-_OPEN_ROWS = 8
 _MOST_ROWS = 2000
 
 
 def page_of(summary: Summary, refresh: float | None = None) -> str:
     """Returns the page. With `refresh`, it fetches itself again after so many seconds; otherwise it has no script."""
-    policy, script = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; base-uri 'none'", Html()
-    if refresh is not None:
-        code = _asset("live.js")
-        digest = base64.b64encode(hashlib.sha256(code.encode()).digest()).decode()
-        policy += f"; script-src 'sha256-{digest}'; connect-src 'self'"
-        script = join([tag("div", "live", id="live", role="status"), tag("script", code, data_seconds=refresh)])
-    head = tag(
-        "head",
-        Html(f'<meta charset="utf-8"><meta http-equiv="Content-Security-Policy" content="{policy}">'),
-        Html('<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">'),
-        tag("title", f"{words.name(summary.record.job)} · Theseus"),
-        tag("style", _asset("style.css")),
-    )
-    return f"<!doctype html>\n{tag('html', head, tag('body', _main(summary), script), lang='en')}\n"
-
-
-def _asset(name: str) -> Html:
-    return Html(files("theseus_py.report").joinpath(name).read_text(encoding="utf-8"))
+    return document(words.name(summary.record.job), _main(summary), refresh)
 
 
 def _main(summary: Summary) -> Html:
     record = summary.record
     hosts, waits = (
-        _section("Hosts and NICs", grid_of(summary)),
-        _section("Ranks that others waited for", _waits(summary)),
+        section("Hosts and NICs", grid_of(summary)),
+        section("Ranks that others waited for", _waits(summary)),
     )
     beside = len(record.hosts) <= FEW_HOSTS and all(len(host.nics) <= 4 for host in record.hosts.values())
     outcome, _, cause = summary.outcome_text().partition(": ")
@@ -67,13 +47,13 @@ def _main(summary: Summary) -> Html:
         *([tag("ul.notes", *(tag("li", note) for note in summary.notes()))] if summary.notes() else []),
         *_time(summary),
         _figures(summary),
-        *([_section("What to repair", _repairs(summary))] if summary.repairs else []),
-        _section("Step time" if summary.pace.counts_steps else "Time to send 1 GB from each host", chart_of(summary)),
+        *([section("What to repair", _repairs(summary))] if summary.repairs else []),
+        section("Step time" if summary.pace.counts_steps else "Time to send 1 GB from each host", chart_of(summary)),
         tag("div.pair", hosts, waits) if beside else join([hosts, waits]),
-        *([_section("Bandwidth by communicator", _bandwidths(record.traffic))] if record.traffic else []),
+        *([section("Bandwidth by communicator", _bandwidths(record.traffic))] if record.traffic else []),
         *_priorities(summary),
-        _section("Events", _events(summary)),
-        _section("Schedules and libraries, as last used", _schedules(record.schedules)),
+        section("Events", _events(summary)),
+        section("Schedules and libraries, as last used", _schedules(record.schedules)),
         tag(
             "footer",
             tag("p", tag("b", "How the times lost and saved are estimated. "), METHOD),
@@ -83,10 +63,6 @@ def _main(summary: Summary) -> Html:
     )
 
 
-def _section(title: str, content: Html) -> Html:
-    return tag("section", tag("h2", title), content)
-
-
 def _time(summary: Summary) -> list[Html]:
     parts, explanations = [], summary.explanations()
     if shares := time_shares(summary.record).items():
@@ -94,13 +70,13 @@ def _time(summary: Summary) -> list[Html]:
         labels = (tag(f"span.kind.{key}", f"{words.percent(share)} {LABELS[key]}") for key, share in shares)
         parts += [tag("div.shares", *bars), tag("p.keys", *labels)]
     if explanations:
-        parts.append(_table("explanations", (), [(each,) for each in explanations[:_MOST_ROWS]], len(explanations)))
-    return [_section("Where the time went", join(parts))] if parts else []
+        parts.append(table("explanations", (), [(each,) for each in explanations[:_MOST_ROWS]], len(explanations)))
+    return [section("Where the time went", join(parts))] if parts else []
 
 
 def _priorities(summary: Summary) -> list[Html]:
     lines = [tag("p", tag("b", f"{name}: "), f"{text}.") for name, text in summary.priorities()]
-    return [_section("Priorities", join(lines))] if lines else []
+    return [section("Priorities", join(lines))] if lines else []
 
 
 def _bandwidths(traffic: Sequence[Bandwidth]) -> Html:
@@ -115,7 +91,7 @@ def _bandwidths(traffic: Sequence[Bandwidth]) -> Html:
         for row in sorted(traffic, key=lambda row: -row.seconds)[:_MOST_ROWS]
     ]
     headings = "Communicator", "Collective", "Timed, with the mean size", "Moving data", "Bus bandwidth"
-    return _table("bandwidths", headings, rows, len(traffic))
+    return table("bandwidths", headings, rows, len(traffic))
 
 
 def _figures(summary: Summary) -> Html:
@@ -137,22 +113,6 @@ def _figures(summary: Summary) -> Html:
     )
 
 
-def _table(name: str, headings: Sequence[str], rows: Sequence[Sequence[str]], total: int) -> Html:
-    """The first rows, and the others behind a fold. `total` counts also those that did not fit into `rows`."""
-
-    def table(part: Sequence[Sequence[str]], head: Sequence[str]) -> Html:
-        lines = [tag("tr", *(tag("th", each) for each in head))] if head else []
-        return tag(f"table.{name}", *lines, *(tag("tr", *(tag("td", cell) for cell in row)) for row in part))
-
-    if total <= _OPEN_ROWS + 2:
-        return table(rows, headings)
-    label = f"{len(rows) - _OPEN_ROWS:,} more"
-    if total > len(rows):
-        label += f"; another {total - len(rows):,} are only in the record"
-    fold = tag("details", tag("summary", label), table(rows[_OPEN_ROWS:], ()), id=name)
-    return join([table(rows[:_OPEN_ROWS], headings), fold])
-
-
 def _repairs(summary: Summary) -> Html:
     rows = [
         (
@@ -162,7 +122,7 @@ def _repairs(summary: Summary) -> Html:
         )
         for each in summary.repairs[:_MOST_ROWS]
     ]
-    return _table("repairs", (), rows, len(summary.repairs))
+    return table("repairs", (), rows, len(summary.repairs))
 
 
 def _waits(summary: Summary) -> Html:
@@ -180,7 +140,7 @@ def _waits(summary: Summary) -> Html:
         )
         for rank, host, seconds in summary.waited_for[:_MOST_ROWS]
     ]
-    return _table("waits", ("Rank", "Host", "", "Waited", "Of run"), rows, len(summary.waited_for))
+    return table("waits", ("Rank", "Host", "", "Waited", "Of run"), rows, len(summary.waited_for))
 
 
 def _schedules(schedules: Sequence[Schedule]) -> Html:
@@ -196,7 +156,7 @@ def _schedules(schedules: Sequence[Schedule]) -> Html:
         )
         for row in sorted(schedules, key=lambda row: (-row.ranks, row.communicator, -row.to_bytes))[:_MOST_ROWS]
     ]
-    return _table("schedules", ("Communicator", "Collective", "Sizes", "Schedule", "Library"), rows, len(schedules))
+    return table("schedules", ("Communicator", "Collective", "Sizes", "Schedule", "Library"), rows, len(schedules))
 
 
 def _events(summary: Summary) -> Html:
@@ -207,4 +167,4 @@ def _events(summary: Summary) -> Html:
         (words.moment(event.time), tag(f"span.kind.{event.what}", event.what), words.said(event.text))
         for event in reversed(events[-_MOST_ROWS:])
     ]
-    return _table("events", ("Newest first", "Kind", "What happened"), rows, len(events))
+    return table("events", ("Newest first", "Kind", "What happened"), rows, len(events))

@@ -149,6 +149,13 @@ class Testbed(DaemonClient):
         """Unplugs a NIC's cable, or plugs it in. Unlike with a cap of 0, the host sees that. Raises ValueError."""
         self.ask({"do": "link", "host": host, "nic": nic, "up": up})
 
+    def set_port(self, host: int, nic: int, *, switch: int | None = None, mtu: int | None = None) -> None:
+        """Moves a NIC's cable to the switch of the NICs numbered `switch`, or sets its switch port's MTU.
+
+        The host sees neither. Raises ValueError.
+        """
+        self.ask({"do": "port", "host": host, "nic": nic, "switch": switch, "mtu": mtu})
+
     def bytes(self) -> list[list[Traffic]]:
         """Returns for each host and NIC the bytes sent and received so far."""
         answer = self.ask({"do": "traffic"})["traffic"]

@@ -163,6 +163,8 @@ class TestbedDaemon:
             network.cap(message["host"], message["nic"], message["fraction"], message["direction"])
         elif what == "link":
             network.set_link(message["host"], message["nic"], message["up"])
+        elif what == "port":
+            network.set_port(message["host"], message["nic"], message["switch"], message["mtu"])
         elif what == "traffic":
             return {"traffic": [[[nic.sent, nic.received] for nic in host] for host in network.traffic()]}
         elif what == "job":

@@ -34,6 +34,7 @@ _QUEUE_BYTES = 1_000_000
 _QUEUE_SECONDS = 0.01
 # The bytes per second of a NIC capped at 0. tbf does not accept 0, and this is one packet of 64 KB per minute.
 _MIN_RATE = 1000
+_LEAST_MTU = 576
 _IPV4 = 0x0800
 _FIRST_TABLE = 100  # routing tables, one for each NIC of a host
 _RUNNING = 0x40  # IFF_RUNNING
@@ -100,6 +101,19 @@ class Network:
         """Turns a NIC's switch port on or off, so the host keeps its addresses and routes. Raises ValueError."""
         self.shape.check(host, nic)
         self._port(host).link("set", index=self._ends[host, nic][1], state="up" if up else "down")
+
+    def set_port(self, host: int, nic: int, switch: int | None, mtu: int | None) -> None:
+        """Moves a NIC's switch port to another switch, or sets its MTU. Raises ValueError."""
+        self.shape.check(host, nic)
+        ports, index = self._port(host), self._ends[host, nic][1]
+        if mtu is not None and not _LEAST_MTU <= mtu <= self.shape.mtu:
+            raise ValueError(f"a port's MTU is from {_LEAST_MTU} to the testbed's {self.shape.mtu}, not {mtu}")
+        if switch is not None:
+            if not (found := ports.link_lookup(ifname=f"tor{switch}")):
+                raise ValueError(f"there is no switch {switch}: each number of a NIC has one, except in a ring")
+            ports.link("set", index=index, master=found[0])
+        if mtu is not None:
+            ports.link("set", index=index, mtu=mtu)
 
     def _wake_queue(self, namespace: int, interface: str) -> None:
         """Tbf's timer stays set for the old rate, up to a minute ahead. Only a new packet makes it look again."""

@@ -11,6 +11,7 @@
 #include "engines/plans/plan_store.h"
 #include "ranks/links.h"
 #include "schedule/places.h"
+#include "select/cost/choose.h"
 #include "select/cost/plan_kernel.h"
 #include "transport/gpu/proxy_end.h"
 
@@ -153,6 +154,20 @@ py::tuple footprint_of_built_in(const std::string& algorithm, int collective, in
                         slots + ends * max_send_buffer(limits.slot_bytes));
 }
 
+// Those that `theseus check` measures.
+std::map<std::string, double> model_constants(const py::handle& gpus) {
+  const GpuMachine machine = gpu_machine(gpu_profile_of(gpus));
+  return {{"round_trip", machine.round_trip},
+          {"block_local_rate", machine.block_local_rate},
+          {"block_peer_rate", machine.block_peer_rate},
+          {"link_rate", machine.link_rate},
+          {"bisection_rate", machine.bisection_rate},
+          {"nic_rate", machine.nic_rate},
+          {"host_copy_rate", 1 / kCosts.shm_byte},
+          {"host_nic_rate", 1 / kCosts.net_byte},
+          {"host_net_step", kCosts.net_step}};
+}
+
 }  // namespace
 
 GpuProfile gpu_profile_of(const py::handle& gpus) {
@@ -169,6 +184,7 @@ GpuProfile gpu_profile_of(const py::handle& gpus) {
 
 void bind_gpu_model(py::module_& module) {
   module.def("gpu_kernel_time", &time_of_kernel);
+  module.def("model_constants", &model_constants);
   module.def("has_nvlink", &has_nvlink);
   module.def("gpu_plan_model", &kernel_of_built_in, py::arg("algorithm"), py::arg("collective"), py::arg("ranks"),
              py::arg("count"), py::arg("element"), py::arg("gpus"), py::arg("hosts") = 1,

@@ -1,7 +1,8 @@
-"""`theseus check`: bfloat16, the settings that it ignores, and the network between the ranks of a job."""
+"""`theseus check`: bfloat16, the settings that it ignores, and the cluster that a launcher gives it."""
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import pytest
 from benchmarks.rigs import machine as gpu_machine
 from theseus_py.check.trials import input_block
 from theseus_py.spawn import Layout, free_port, rank_environment
+from theseus_py.testbed import JobFailed, Testbed, missing
 
 CHECK = [sys.executable, "-c", "from theseus_py.cli import main; main()", "check"]
 TWO_HOSTS = Layout(2, hosts=2, rails=2)
@@ -30,11 +32,21 @@ def wrong(self, send, recv, op="sum", **options):
     return right(self, send, recv, "min" if (op, send.dtype.name) == ("max", "bfloat16") else op, **options)
 Communicator.all_reduce = wrong
 """
-LISTS_CHILDREN = """
-import os, sys
-with open(os.environ["CHILDREN"], "a") as file:
-    print(*sys.argv[1:2], file=file)
+# The same for the processes of one rank: those of one part of the check do what `deed` says before they begin.
+IN_PART = """
+import os, signal, sys, time
+if sys.argv[2:3] == ["{part}"] and os.environ["GROUP_RANK"] == "1":
+    {deed}
 """
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def result() -> dict:
+    return json.loads(Path("theseus-check.json").read_text())
 
 
 def check(ranks: Sequence[Variables], *arguments: str) -> list[tuple[int, str]]:
@@ -63,50 +75,77 @@ def test_every_partial_sum_of_the_inputs_is_a_bfloat16(ranks: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("layout", "said"), [(Layout(3, 2, 2), "3 ranks on 2 hosts."), (Layout(2), "2 ranks on one host, so no network")]
+    ("layout", "said"), [(Layout(3, 2, 2), "3 ranks on 2 hosts"), (Layout(2), "2 ranks on 1 host")]
 )
 @pytest.mark.slow
 def test_a_job_passes_and_says_what_it_has_tried(layout: Layout, said: str) -> None:
     first, *others = check(job(layout))
-    assert first[0] == 0 and f"Passed in host memory: {said}" in first[1], first
+    assert first[0] == 0 and f"ok: every kind of call among {said}" in first[1], first
     assert others == [(0, "")] * len(others)
+    assert result()["passed"] and "No fault on" in Path("theseus-check.html").read_text()
+
+
+def test_a_place_that_cannot_take_the_files_is_refused_at_once() -> None:
+    for status, said in check(job(TWO_HOSTS), "--output", "missing/name"):
+        assert status == 2 and "missing is no folder that can be written to" in said and "Listing" not in said, said
 
 
 @pytest.mark.slow
 def test_ranks_of_a_launch_without_name_and_address_meet() -> None:
     size = {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_LOCAL_SIZE": "2", "THESEUS_DEVICE": "host"}
     first, second = check([{"OMPI_COMM_WORLD_RANK": rank, **size} for rank in "01"])
-    assert (first[0], second[0]) == (0, 0) and "2 ranks on one host" in first[1], first
+    assert (first[0], second[0]) == (0, 0) and "2 ranks on 1 host" in first[1], first
 
 
 @pytest.mark.realtime
 def test_a_missing_rank_is_named() -> None:
     [(status, said)] = check(job(TWO_HOSTS)[:1], "--time-limit", "12")
-    assert status == 1 and "failed on rank 0 while the ranks met" in said and "ranks [1] did not" in said, said
+    assert status == 1 and "could not meet" in said and "ranks [1] did not" in said, said
 
 
 @pytest.mark.realtime
 def test_a_rail_that_carries_next_to_nothing_fails_the_check(tmp_path: Path) -> None:
     """With failover, the other rail would carry its messages."""
-    layout = Layout(2, hosts=2, rails=2, prefix=f"check-{os.getpid()}-")
-    throttle = f"""
-from theseus_py import Communicator, _core
-gather = Communicator.all_gather
-def all_gather(*arguments, **options):
-    gather(*arguments, **options)
-    _core.set_nic_rate("{layout.prefix}1", 1, 100)
-Communicator.all_gather = all_gather
-"""
-    variables = {"THESEUS_DEVICE": "host", "THESEUS_NIC_RATE": "1GB", **loading(throttle, tmp_path)}
-    for status, said in check(job(layout, variables), "--time-limit", "15"):
-        assert status == 1 and "the check of the network failed" in said and "in host memory" in said, said
+    if [line for line in missing() if not line.startswith("strict priorities")]:
+        pytest.skip("it needs virtual hosts: install pyroute2 and run as root")
+    lines = []
+    with Testbed(hosts=2, nics=2, rate="200mbit") as bed:
+        bed.cap(1, 1, 0)
+        command = [*CHECK, "--time-limit", "9", "--output", str(tmp_path / "theseus-check")]
+        with pytest.raises(JobFailed):
+            bed.launch(command, on_line=lambda _, line: lines.append(line)).wait(200)
+    (finding,) = result()["findings"]
+    assert "NIC eth1 of host host0" in finding["text"] and "NIC eth1 of host host1" in finding["text"], lines
+    assert (result()["command"], result()["exclude"]) == ("", []), lines
+    assert [row["part"] for row in result()["parts"] if row["verdict"] == "failed"] == ["host memory"], lines
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize(
+    ("deed", "said"), [("time.sleep(600)", "killed after 5 s"), ("os.kill(os.getpid(), signal.SIGSEGV)", "SIGSEGV")]
+)
+def test_a_part_that_hangs_or_crashes_costs_its_row(deed: str, said: str, tmp_path: Path) -> None:
+    variables = {"THESEUS_DEVICE": "host", **loading(IN_PART.format(part="on_host", deed=deed), tmp_path)}
+    done = check(job(Layout(2, hosts=2), variables), "--time-limit", "5")
+    assert [status for status, _ in done] == [1, 1]
+    *_, failed, last = result()["parts"]
+    assert failed["note"].startswith("on host1: ") and said in failed["note"] and last["part"] == "healing", done
+
+
+@pytest.mark.slow
+def test_a_lost_process_leaves_what_was_found_until_then(tmp_path: Path) -> None:
+    deed = "os.kill(os.getppid(), signal.SIGKILL)"
+    variables = {"THESEUS_DEVICE": "host", **loading(IN_PART.format(part="on_host", deed=deed), tmp_path)}
+    (status, said), _ = check(job(Layout(2, hosts=2), variables))
+    assert status == 1 and "The check has ended early" in said and "rank 1" in result()["error"], said
+    assert result()["hosts"][1]["nics"][0]["sends"] > 0 and not result()["command"]
 
 
 @pytest.mark.slow
 def test_a_wrong_bfloat16_between_hosts_fails_the_check(tmp_path: Path) -> None:
     done = check(job(TWO_HOSTS, {"THESEUS_DEVICE": "host", **loading(WRONG_BFLOAT16, tmp_path)}))
     assert [status for status, _ in done] == [1, 1]
-    assert any("in host memory: AllReduce by max of 8 x bfloat16 gave" in said for _, said in done), done
+    assert "AllReduce by max of 8 x bfloat16 gave" in done[0][1] and "in host memory" in done[0][1], done
 
 
 @needs_gpus
@@ -125,14 +164,20 @@ def test_a_fault_of_the_job_in_a_settings_file_does_not_fail_the_gpus(tmp_path: 
 
 
 @needs_gpus
-@pytest.mark.slow
-def test_a_job_with_gpus_tries_them_over_the_network_and_checks_them_once(tmp_path: Path) -> None:
-    children = tmp_path / "children"
-    variables = {**gpu_machine.environment(tmp_path), **loading(LISTS_CHILDREN, tmp_path), "CHILDREN": str(children)}
-    done = check(job(TWO_HOSTS, variables), "--time-limit", "120")
-    assert all(status == 0 and "The verdict is kept" in said for status, said in done), done
-    assert "Passed in host memory and on GPUs: 2 ranks on 2 hosts." in done[0][1]
-    assert children.read_text().split().count("all") == 1
+@pytest.mark.realtime
+def test_a_slow_gpu_and_one_that_hangs_are_named_and_the_others_go_on(tmp_path: Path) -> None:
+    ranks = job(Layout(4, hosts=4), {"FAKE_GPUS": "1"})
+    for number, rank in enumerate(ranks):
+        (tmp_path / str(number)).mkdir()
+        rank.update(gpu_machine.environment(tmp_path / str(number)))
+    ranks[1]["FAKE_KERNELS"], ranks[2]["FAKE_KERNELS"] = "20", "hang"
+    (status, said), *_ = check(ranks, "--time-limit", "15")
+    assert [(each["host"], each["kind"]) for each in result()["findings"]] == [
+        ("host2", "gpu_fails"),
+        ("host1", "gpu_slow"),
+    ], said
+    kernels = next(row for row in result()["parts"] if row["part"] == "Theseus's kernels")
+    assert status == 1 and kernels["verdict"] == "ok" and kernels["what"].endswith("on 2 GPUs"), said
 
 
 @needs_gpus

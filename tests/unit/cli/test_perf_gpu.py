@@ -77,7 +77,7 @@ def test_ranks_of_one_process_share_a_gpu(tmp_path: Path) -> None:
 TRACED = """
 import time
 import numpy as np
-from benchmarks.gpu.behaviour import held
+from theseus_py.check.gpu.behaviour import held
 from theseus_py import device, init_all
 
 (communicator,) = init_all(1, [0])
@@ -110,13 +110,14 @@ CHECK = str(ROOT / "benchmarks" / "gpu_check.py")
 def test_parts_leave_no_check_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """The list of parts, which loads nothing, names all that the modules have."""
     monkeypatch.syspath_prepend(str(ROOT))
-    from benchmarks.gpu import behaviour, parts
+    from benchmarks.gpu.contract import SUITES
+    from theseus_py.check.gpu import behaviour, parts
 
     sources = "".join(file.read_text() for file in (ROOT / "tests/unit/drivers").glob("*.cc"))
-    assert set(parts.CONTRACT.values()) == set(re.findall(r'ON_DRIVERS\((\w+),.*"real"', sources))
+    assert set(SUITES.values()) == set(re.findall(r'ON_DRIVERS\((\w+),.*"real"', sources))
     assert len(behaviour.CHECKS) == parts.BEHAVIOURS
     assert set(parts.COLLECTIVES) == set(COLLECTIVES) - {"barrier"}
-    several = [part.name for part in parts.parts_of(parts.Plan(emulated=False, quick=False, gpus=8, build=ROOT))]
+    several = [part.name for part in parts.parts_of(parts.Plan(emulated=False, quick=False, gpus=8))]
     assert several.count("8 GPUs") == len(parts.COLLECTIVES)
 
 
@@ -165,7 +166,7 @@ def test_gpu_check_without_a_gpu_says_one_sentence() -> None:
 
 
 def write_part(folder: Path, body: str) -> None:
-    text = "import os, signal, time\nfrom benchmarks.gpu.row import Row\n\n\ndef rows():\n"
+    text = "import os, signal, time\nfrom theseus_py.check.row import Row\n\n\ndef rows():\n"
     (folder / "a_part.py").write_text(text + "".join(f"    {line}\n" for line in body.splitlines()))
 
 
@@ -180,12 +181,12 @@ def write_part(folder: Path, body: str) -> None:
 def test_a_part_that_fails_costs_a_row(body: str, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A hang, a crash, an exception: what came before stays, one row says what happened, and the next part runs."""
     monkeypatch.syspath_prepend(str(ROOT))
-    from benchmarks.gpu.row import BAD, GOOD, Row
-    from benchmarks.gpu.runner import Part, run_parts
+    from theseus_py.check.row import BAD, GOOD, Row
+    from theseus_py.check.runner import Part, run_parts
 
     write_part(tmp_path, body)
     seconds = 2.0 if "sleep" in body else 60.0
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), *sys.path]))
+    monkeypatch.syspath_prepend(str(tmp_path))
     part = Part("a", "a_part", "rows", seconds)
     rows: list[Row] = []
     run_parts([part, part], 200.0, rows.append, lambda part, number: None)

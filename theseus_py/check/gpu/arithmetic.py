@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from benchmarks.gpu.row import BAD, GOOD, Row
-from benchmarks.gpu.runner import Part, run_part
 from theseus_py import Communicator, device, group, init_all
+from theseus_py.check.row import BAD, GOOD, Row
+from theseus_py.check.runner import Part, run_part
 from theseus_py.dtypes import Collective, DataType, RedOp, size_of
 
 Codes = npt.NDArray[np.unsignedinteger[Any]]

@@ -9,11 +9,11 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from benchmarks.gpu.graphs import graphs_of
-from benchmarks.gpu.kernels import NUMBER, Kernel, words
-from benchmarks.gpu.row import BAD, GOOD, Row, shorten
-from benchmarks.gpu.world import OurWorld
 from theseus_py import _core, device, group
+from theseus_py.check.gpu.graphs import graphs_of
+from theseus_py.check.gpu.kernels import NUMBER, Kernel, words
+from theseus_py.check.gpu.world import OurWorld
+from theseus_py.check.row import BAD, GOOD, Row, shorten
 
 _COUNT = 5000
 _TIMEOUT = 10.0

@@ -8,12 +8,12 @@ import subprocess
 import time
 from collections.abc import Iterator, Sequence
 
-from benchmarks.gpu.collectives import cases_of, words_of
-from benchmarks.gpu.row import BAD, GOOD, LEFT_OUT, Row, shorten
-from benchmarks.gpu.runner import Part, command_of, part_environment, run_part
-from benchmarks.gpu.world import Buffers, OurWorld
-from benchmarks.harness.report import format_size
+from theseus_common.units import format_size
 from theseus_py import _core, device
+from theseus_py.check.gpu.collectives import cases_of, words_of
+from theseus_py.check.gpu.world import Buffers, OurWorld
+from theseus_py.check.row import BAD, GOOD, LEFT_OUT, Row, shorten
+from theseus_py.check.runner import Part, command_of, part_environment, run_part
 
 
 def measure_mode(collectives: Sequence[str], sizes: Sequence[int], ranks: int, duration: float) -> Iterator[Row]:
@@ -47,7 +47,12 @@ def generated_against_interpreted(
     for mode in ("interpreted", "generated"):
         rows: list[Row] = []
         part = Part(
-            "kernels", "benchmarks.gpu.kernel_modes", "measure_mode", seconds, arguments, {"THESEUS_KERNELS": mode}
+            "kernels",
+            "theseus_py.check.gpu.kernel_modes",
+            "measure_mode",
+            seconds,
+            arguments,
+            {"THESEUS_KERNELS": mode},
         )
         run_part(part, seconds, rows.append)
         yield from (Row(f"{mode} kernels", row.what, row.verdict, note=row.note) for row in rows if row.verdict == BAD)
@@ -84,7 +89,11 @@ def sanitize(tools: Sequence[str], collectives: Sequence[str], ranks: int, secon
     for tool in tools:
         for collective in collectives:
             part = Part(
-                "sanitizer", "benchmarks.gpu.collectives", "one_gpu", seconds, {**arguments, "collective": collective}
+                "sanitizer",
+                "theseus_py.check.gpu.collectives",
+                "one_gpu",
+                seconds,
+                {**arguments, "collective": collective},
             )
             command = [program, "--tool", tool, "--error-exitcode", "9", *command_of(part)]
             yield _sanitized(f"{tool}: {collective}", command, seconds)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from theseus_py import _core
@@ -14,8 +15,10 @@ _WORDS = """
 #define THESEUS_KERNEL(name, Parameters, parameters) extern "C" __global__ void name(const Parameters parameters)
 #else
 #include "drivers/cuda/emu_device.h"
+#define __threadfence_system() __atomic_thread_fence(__ATOMIC_SEQ_CST)
 #endif
 """
+HEADERS = {"check/words.h": _WORDS}
 
 NUMBER = """
 struct Out { unsigned* out; };
@@ -36,6 +39,11 @@ THESEUS_KERNEL(copy, Copy, p) {
 """
 
 
+def source_of(text: str) -> str:
+    """Returns what the compiler gets, together with HEADERS."""
+    return '#include "check/words.h"\n#line 1 "check.cu"\n' + text
+
+
 @dataclass(frozen=True)
 class Kernel:
     """A kernel that is loaded on a device."""
@@ -47,10 +55,14 @@ class Kernel:
 
     @staticmethod
     def load(driver: _core.Driver, device: int, name: str, text: str) -> Kernel:
-        source = '#include "check/words.h"\n#line 1 "check.cu"\n' + text
-        image = driver.compile(device, "check.cu", source, {"check/words.h": _WORDS}, [])
+        return Kernel.load_all(driver, device, [name], text)[0]
+
+    @staticmethod
+    def load_all(driver: _core.Driver, device: int, names: Sequence[str], text: str) -> list[Kernel]:
+        """They share one module."""
+        image = driver.compile(device, "check.cu", source_of(text), HEADERS, [])
         module = driver.load(device, image)
-        return Kernel(driver, device, module, driver.function(device, module, name))
+        return [Kernel(driver, device, module, driver.function(device, module, name)) for name in names]
 
     def launch(self, grid: int, block: int, parameters: bytes, stream: int = 0) -> None:
         self.driver.launch(self.device, self.function, grid, block, 0, stream, parameters, False)

@@ -9,13 +9,12 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from benchmarks.gpu import references
-from benchmarks.gpu.bandwidth import device_copy
-from benchmarks.gpu.data import Case
-from benchmarks.gpu.row import BAD, GOOD, LEFT_OUT, Row, shorten
-from benchmarks.gpu.world import Buffers, NcclWorld, OurWorld, Refused, World
-from benchmarks.harness.report import format_size, format_time
+from theseus_common.units import format_duration, format_size
 from theseus_py import _core, device, gpu_model
+from theseus_py.check.gpu.bandwidth import device_copy
+from theseus_py.check.gpu.data import Case
+from theseus_py.check.gpu.world import Buffers, NcclWorld, OurWorld, Refused, World
+from theseus_py.check.row import BAD, GOOD, LEFT_OUT, Row, shorten
 from theseus_py.errors import TheseusError
 
 # Buffers of all ranks on a GPU take at most this share of its memory.
@@ -26,25 +25,21 @@ _PLANNED = ("all_reduce", "all_gather", "reduce_scatter", "broadcast", "reduce",
 def words_of(seconds: float, case: Case) -> str:
     """Time and bus bandwidth."""
     gigabytes = case.bytes / seconds / 1e9 * case.bus_factor
-    return f"{format_time(seconds)}, {gigabytes:.3g} GB/s"
+    return f"{format_duration(seconds)}, {gigabytes:.3g} GB/s"
 
 
-def modelled(case: Case, shared: bool = False, nccl: bool = False) -> float | None:
+def modelled(case: Case, shared: bool) -> float | None:
     """Return the seconds that the cost model predicts on GPUs like GPU 0; None where it has no model of the kernel.
 
     shared: all ranks are on one GPU, where no link limits them
-    nccl: for NCCL's ring under its better protocol, which is what NCCL runs without NVLS and LL128
     """
     info = device.driver().device_info(0)
     gpus = gpu_model.Gpus.named(info["name"], info["sm"])
     if shared:
         blocks = max(1, min(gpus.max_blocks, info["multiprocessors"] // case.ranks))
         gpus = gpus._replace(nvlink=True, link_rate=math.inf, max_blocks=blocks)
-    if case.collective not in (("all_reduce",) if nccl else _PLANNED):
+    if case.collective not in _PLANNED:
         return None
-    if nccl:
-        rings = (references.nccl_ring(case.bytes, each, case.ranks) for each in (references.SIMPLE, references.LL))
-        return min(gpu_model.kernel_time(ring, gpus).seconds for ring in rings)
     return gpu_model.predict(case.collective, case.bytes, case.ranks, gpus).time.seconds
 
 
@@ -118,7 +113,8 @@ def _measure(part: str, world: World, cases: Sequence[Case], duration: float, co
             against = f"{case.bytes / seconds * case.bus_factor / copy:.2f} of a copy"
         note = f"{wrong} elements are wrong" if wrong else ""
         row = Row(part, what, BAD if wrong else GOOD, words_of(seconds, case), against, note, values)
-        yield beside_model(row, case, modelled(case, len(set(world.devices)) == 1, isinstance(world, NcclWorld)))
+        is_ours = not isinstance(world, NcclWorld)
+        yield beside_model(row, case, modelled(case, len(set(world.devices)) == 1) if is_ours else None)
     world.close()
 
 
@@ -139,7 +135,7 @@ def processes(ranks: int, sizes: str, collectives: Sequence[str]) -> Iterator[Ro
         except launcher.LaunchFailed as error:
             yield Row(part, collective, BAD, note=shorten(str(error)))
             continue
-        took = format_time(time.perf_counter() - start)
+        took = format_duration(time.perf_counter() - start)
         for result in (report or {}).get("results", []):
             seconds = result["out_of_place"]["time"] * 1e-6
             size = int(result["size"])

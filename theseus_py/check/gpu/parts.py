@@ -1,23 +1,13 @@
-"""Which parts there are, on which sizes, and how long each may take."""
+"""The thorough check of one host's GPUs: which parts it has, on which sizes, and how long each may take."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-from benchmarks.gpu.runner import Part
+from theseus_py.check.runner import Part
 
-# The suites of tests/unit/drivers that run on every driver, by the name of their part.
-CONTRACT = {
-    "devices": "DeviceContract",
-    "memory": "MemoryContract",
-    "ipc": "IpcContract",
-    "streams": "StreamContract",
-    "graphs": "GraphContract",
-    "kernels": "KernelContract",
-}
 COLLECTIVES = (
     "all_reduce",
     "all_gather",
@@ -29,18 +19,18 @@ COLLECTIVES = (
     "scatter",
     "sendrecv",
 )
+BUDGET = 350.0  # seconds for all parts
 BEHAVIOURS = 5  # behaviour.CHECKS; nothing here may load the library
 _KIB, _MIB, _GIB = 1 << 10, 1 << 20, 1 << 30
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What is to be checked. `build` holds the C++ tests, if they were built."""
+    """What is to be checked."""
 
     emulated: bool
     quick: bool
     gpus: int
-    build: Path
 
     @property
     def sizes(self) -> list[int]:
@@ -64,20 +54,18 @@ class Plan:
 
 def parts_of(plan: Plan) -> Iterator[Part]:
     """All parts, the ones that the others stand on first."""
-    tests = {"program": str(plan.build / "tests" / "test_drivers"), "driver": "emulator" if plan.emulated else "real"}
-    for name, suite in CONTRACT.items():
-        part = {"part": f"contract: {name}", "suite": suite, **tests}
-        yield Part(part["part"], "benchmarks.gpu.contract", "run_suite", plan.limit(25), part)
     for number in range(BEHAVIOURS):
-        yield Part("behaviour", "benchmarks.gpu.behaviour", "run", plan.limit(15), {"number": number})
+        yield Part("behaviour", "theseus_py.check.gpu.behaviour", "run", plan.limit(15), {"number": number})
     types = {"types": ["BFLOAT16"] if plan.emulated or plan.quick else []}
-    yield Part("arithmetic", "benchmarks.gpu.arithmetic", "against_host", plan.limit(45), types)
+    yield Part("arithmetic", "theseus_py.check.gpu.arithmetic", "against_host", plan.limit(45), types)
     yield from _bandwidth(plan)
     for ranks in (2,) if plan.quick or plan.emulated else (2, 4):
         for collective in COLLECTIVES:
             arguments: dict[str, Any] = {"collective": collective, "sizes": plan.sizes, "ranks": ranks}
             arguments |= {"duration": plan.duration}
-            yield Part(f"{ranks} ranks on a GPU", "benchmarks.gpu.collectives", "one_gpu", plan.limit(12), arguments)
+            yield Part(
+                f"{ranks} ranks on a GPU", "theseus_py.check.gpu.collectives", "one_gpu", plan.limit(12), arguments
+            )
     yield from _processes_and_nccl(plan)
     yield from _kernels(plan)
 
@@ -85,29 +73,33 @@ def parts_of(plan: Plan) -> Iterator[Part]:
 def _bandwidth(plan: Plan) -> Iterator[Part]:
     sizes = [64 * _KIB, _MIB] if plan.emulated else [16 * _MIB, 256 * _MIB, _GIB]
     yield Part(
-        "ceiling", "benchmarks.gpu.bandwidth", "ceilings", plan.limit(15), {"sizes": sizes, "duration": plan.duration}
+        "ceiling",
+        "theseus_py.check.gpu.bandwidth",
+        "ceilings",
+        plan.limit(15),
+        {"sizes": sizes, "duration": plan.duration},
     )
     size = _MIB if plan.emulated else 256 * _MIB
     arguments = {"size": size, "duration": plan.duration}
-    yield Part("TBs of a copy", "benchmarks.gpu.bandwidth", "copy_blocks", plan.limit(15), arguments)
+    yield Part("TBs of a copy", "theseus_py.check.gpu.bandwidth", "copy_blocks", plan.limit(15), arguments)
     lanes = [1, 2, 4] if plan.emulated else [1, 2, 4, 8, 16, 32]
     yield Part(
-        "TBs of a plan", "benchmarks.gpu.bandwidth", "plan_blocks", plan.limit(20), {**arguments, "lanes": lanes}
+        "TBs of a plan", "theseus_py.check.gpu.bandwidth", "plan_blocks", plan.limit(20), {**arguments, "lanes": lanes}
     )
 
 
 def _processes_and_nccl(plan: Plan) -> Iterator[Part]:
     collectives = ["all_reduce"] if plan.emulated and plan.quick else ["all_reduce", "all_gather", "alltoall"]
     arguments: dict[str, Any] = {"ranks": 2, "sizes": "1024,65536", "collectives": collectives}
-    yield Part("2 processes", "benchmarks.gpu.collectives", "processes", plan.limit(25), arguments)
+    yield Part("2 processes", "theseus_py.check.gpu.collectives", "processes", plan.limit(25), arguments)
     if plan.emulated:
         return
-    yield Part("NCCL", "benchmarks.gpu.collectives", "nccl_on_one_gpu", plan.limit(20), {"ranks": 2})
+    yield Part("NCCL", "theseus_py.check.gpu.collectives", "nccl_on_one_gpu", plan.limit(20), {"ranks": 2})
     if plan.gpus < 2:
         return
     for collective in COLLECTIVES:
         arguments = {"collective": collective, "sizes": plan.sizes, "duration": plan.duration}
-        yield Part(f"{plan.gpus} GPUs", "benchmarks.gpu.collectives", "one_each", plan.limit(20), arguments)
+        yield Part(f"{plan.gpus} GPUs", "theseus_py.check.gpu.collectives", "one_each", plan.limit(20), arguments)
 
 
 def _kernels(plan: Plan) -> Iterator[Part]:
@@ -117,7 +109,7 @@ def _kernels(plan: Plan) -> Iterator[Part]:
     arguments: dict[str, Any] = {"collectives": collectives, "sizes": sizes, "ranks": 2, "duration": plan.duration}
     yield Part(
         "generated kernels",
-        "benchmarks.gpu.kernel_modes",
+        "theseus_py.check.gpu.kernel_modes",
         "generated_against_interpreted",
         2 * seconds + 2,
         {**arguments, "seconds": seconds},
@@ -125,4 +117,4 @@ def _kernels(plan: Plan) -> Iterator[Part]:
     if not plan.emulated:
         tools = ["memcheck"] if plan.quick else ["memcheck", "racecheck"]
         arguments = {"tools": tools, "collectives": ["all_reduce"], "ranks": 2, "seconds": 20.0}
-        yield Part("sanitizer", "benchmarks.gpu.kernel_modes", "sanitize", 20.0 * len(tools) + 2, arguments)
+        yield Part("sanitizer", "theseus_py.check.gpu.kernel_modes", "sanitize", 20.0 * len(tools) + 2, arguments)

@@ -1,4 +1,4 @@
-"""Ranks as communicators of one process that one thread drives: ours, or the real NCCL's."""
+"""A process's ranks as communicators that one thread drives: ours, or the real NCCL's."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from benchmarks.gpu.data import Case, fill, wrong_elements
-from theseus_py import Communicator, _core, device, group, init_all
-from theseus_py.dtypes import Collective, DataType
+import numpy as np
 
-_FLOAT, _SUM = int(DataType.FLOAT32), 0
+from theseus_py import Communicator, _core, device, group, init_all
+from theseus_py.check.gpu.data import Case, fill, wrong_elements
+from theseus_py.check.part import meet
+from theseus_py.dtypes import Collective, DataType, RedOp
+
+_FLOAT, _SUM, _MAX = int(DataType.FLOAT32), int(RedOp.SUM), int(RedOp.MAX)
 
 
 class Refused(RuntimeError):
@@ -97,11 +100,18 @@ _NCCL = {
 }
 
 
-class NcclWorld:
-    """The real NCCL's, found as the library finds it for THESEUS_FALLBACK."""
+class _Id(ctypes.Structure):
+    _fields_ = (("internal", ctypes.c_uint8 * 128),)
 
-    def __init__(self, devices: Sequence[int]) -> None:
-        self.path, self.version = _core.find_nccl()
+
+class NcclWorld:
+    """The real NCCL's, found as the library finds it for THESEUS_FALLBACK, or those of another `library` with its API.
+
+    With `is_seated`, the only device is one rank of this part's group.
+    """
+
+    def __init__(self, devices: Sequence[int], library: str = "", *, is_seated: bool = False) -> None:
+        self.path, self.version = (library, "of Theseus") if library else _core.find_nccl()
         self._nccl = ctypes.CDLL(self.path, os.RTLD_DEEPBIND)  # its calls to itself must not come to ours
         self._nccl.ncclGetErrorString.restype = ctypes.c_char_p
         if hasattr(self._nccl, "ncclGetLastError"):
@@ -109,7 +119,25 @@ class NcclWorld:
         self.devices = devices
         self.streams = [device.Stream(ordinal) for ordinal in devices]
         self._handles = (ctypes.c_void_p * len(devices))()
-        self._call("ncclCommInitAll", self._handles, len(devices), (ctypes.c_int * len(devices))(*devices))
+        self.first_rank, self.ranks = 0, len(devices)
+        if is_seated:
+            device.set_current(devices[0])
+            unique_id, self.ranks, self.first_rank = meet(self._create_id)
+            self._call("ncclCommInitRank", self._handles, self.ranks, _Id.from_buffer_copy(unique_id), self.first_rank)
+        else:
+            self._call("ncclCommInitAll", self._handles, len(devices), (ctypes.c_int * len(devices))(*devices))
+
+    def _create_id(self) -> bytes:
+        made = _Id()
+        self._call("ncclGetUniqueId", ctypes.byref(made))
+        return bytes(made)
+
+    def longest(self, seconds: float) -> float:
+        """Of all ranks of a seated world."""
+        value, stream = device.from_numpy(np.array([seconds], np.float32), self.devices[0]), self.streams[0]
+        at, end = ctypes.c_void_p(value.address), map(ctypes.c_void_p, (self._handles[0], stream.handle))
+        self._call("ncclAllReduce", at, at, ctypes.c_size_t(1), _FLOAT, _MAX, *end)
+        return float(value.numpy(stream)[0])
 
     def _call(self, name: str, *arguments: Any) -> None:
         if not hasattr(self._nccl, name):
@@ -123,7 +151,8 @@ class NcclWorld:
 
     def call(self, case: Case, rank: int, send: int, receive: int) -> None:
         count = ctypes.c_size_t(case.shape(rank).count)
-        end = [ctypes.c_void_p(each) for each in (self._handles[rank], self.streams[rank].handle)]
+        own = rank - self.first_rank
+        end = [ctypes.c_void_p(each) for each in (self._handles[own], self.streams[own].handle)]
         if case.collective == "sendrecv":
             after, before = (rank + 1) % case.ranks, (rank - 1) % case.ranks
             self._call("ncclSend", ctypes.c_void_p(send), count, _FLOAT, after, *end)
@@ -143,30 +172,36 @@ class NcclWorld:
     def ready(self) -> None:
         """Nothing is."""
 
+    def destroy(self) -> None:
+        """Unlike an abort, this lets the other ranks finish."""
+        for handle in self._handles:
+            self._call("ncclCommDestroy", ctypes.c_void_p(handle))
+
     def close(self) -> None:
         for handle in self._handles:
             self._nccl.ncclCommAbort(ctypes.c_void_p(handle))
 
 
 class Buffers:
-    """Send and receive buffers of all ranks, for every case that is not larger than the largest."""
+    """Send and receive buffers of this process's ranks, for every case that is not larger than the largest."""
 
-    def __init__(self, world: World, cases: Sequence[Case]) -> None:
+    def __init__(self, world: World, cases: Sequence[Case], first_rank: int = 0) -> None:
         self._world = world
+        self._ranks = range(first_rank, first_rank + len(world.devices))
         self.send, self.receive = [], []
-        for rank, ordinal in enumerate(world.devices):
+        for rank, ordinal, stream in zip(self._ranks, world.devices, world.streams, strict=True):
             shapes = [case.shape(rank) for case in cases]
             self.send.append(device.empty(max(shape.send for shape in shapes), "float32", ordinal))
             self.receive.append(device.empty(max(shape.receive for shape in shapes), "float32", ordinal))
-            fill(self.send[rank], rank, world.streams[rank])
-            world.streams[rank].synchronize()
+            fill(self.send[-1], rank, stream)
+            stream.synchronize()
 
     def launch(self, case: Case) -> None:
         """One call of every rank."""
 
         def calls() -> None:
-            for rank in range(case.ranks):
-                self._world.call(case, rank, self.send[rank].address, self.receive[rank].address)
+            for rank, send, receive in zip(self._ranks, self.send, self.receive, strict=True):
+                self._world.call(case, rank, send.address, receive.address)
 
         self._world.run(calls)
 
@@ -176,27 +211,29 @@ class Buffers:
 
     def wrong(self, case: Case) -> int:
         """Runs once on receive buffers full of rubbish; wrong elements of all ranks."""
-        parts = [self.receive[rank][: case.shape(rank).receive] for rank in range(case.ranks)]
+        parts = [whole[: case.shape(rank).receive] for rank, whole in zip(self._ranks, self.receive, strict=True)]
         for part, stream in zip(parts, self._world.streams, strict=True):
             part.fill_bytes(0xA5, stream)
         self.settle()
         self.launch(case)
         self.settle()
-        streams = self._world.streams
-        return sum(wrong_elements(case, rank, part, streams[rank]) for rank, part in enumerate(parts))
+        return sum(wrong_elements(case, *each) for each in zip(self._ranks, parts, self._world.streams, strict=True))
 
-    def seconds(self, case: Case, duration: float) -> float:
-        """Of one call: the mean over as many as fit into `duration`, 3 to 200, queued one behind the other."""
+    def seconds(self, case: Case, duration: float, agree: Callable[[float], float] = float) -> float:
+        """Of one call: the mean over as many as fit into `duration`, 3 to 200, queued one behind the other.
+
+        `agree` makes a time the same in all processes, which must make equally many calls.
+        """
         self.launch(case)
         self.settle()
         self._world.ready()
         start = time.perf_counter()
         self.launch(case)
         self.settle()
-        once = max(time.perf_counter() - start, 1e-6)
+        once = max(agree(time.perf_counter() - start), 1e-6)
         times = min(200, max(3, int(duration / once)))
         start = time.perf_counter()
         for _ in range(times):
             self.launch(case)
         self.settle()
-        return (time.perf_counter() - start) / times
+        return agree((time.perf_counter() - start) / times)

@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
-from benchmarks.gpu.data import Case
-from benchmarks.gpu.kernels import COPY, Kernel, words
-from benchmarks.gpu.row import BAD, GOOD, LEFT_OUT, Row, shorten
-from benchmarks.gpu.world import Buffers, OurWorld
-from benchmarks.harness.report import format_size, format_time
+from theseus_common.units import format_duration, format_size
 from theseus_py import _core, device
+from theseus_py.check.gpu.data import Case
+from theseus_py.check.gpu.kernels import COPY, Kernel, words
+from theseus_py.check.gpu.world import Buffers, OurWorld
+from theseus_py.check.row import BAD, GOOD, LEFT_OUT, Row, shorten
 from theseus_py.communicator import LoadedPlan
 from theseus_py.errors import TheseusError
 
@@ -186,7 +186,7 @@ def plan_blocks(size: int, lanes: Sequence[int], duration: float) -> Iterator[Ro
             "TBs",
             f"all_gather {format_size(size)}, 2 ranks of {plans[0].thread_blocks} TBs",
             BAD if wrong else GOOD,
-            f"{format_time(seconds)}, {rate / 1e9:.4g} GB/s",
+            f"{format_duration(seconds)}, {rate / 1e9:.4g} GB/s",
             f"{rate / whole:.2f} of a copy",
             f"{wrong} elements are wrong" if wrong else "",
             {"blocks": plans[0].thread_blocks, "rate": rate, "seconds": seconds},

@@ -1,0 +1,47 @@
+"""`theseus check` under torchrun on emulated GPUs with NVIDIA's NCCL, and the job that follows it."""
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.rigs.steps import Program
+from benchmarks.rigs.training import Training, script_of
+
+# `make test-wheel` names the command of an installed wheel.
+THESEUS = os.environ.get("THESEUS_TEST_COMMAND") or str(Path(sys.executable).with_name("theseus"))
+
+
+def verdicts(job):
+    files = job.folder.glob("host*/theseus/checks/*-*")
+    return {file: file.stat().st_mtime_ns for file in files if file.suffix != ".lock"}
+
+
+@pytest.mark.realtime
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize("verbs", [True, False], ids=["verbs", "tcp"])
+@pytest.mark.sample(1)
+def test_all_parts_pass_and_the_next_job_finds_their_verdicts(verbs):
+    with Training(rate="200mbit", verbs=verbs) as job:
+        # The emulated machine compiles kernels with g++.
+        job.on_gpus(["--no-python", THESEUS, "check", "--time-limit", "240"], launcher=[])
+        job.finish(1200)
+        result = json.loads((job.folder / "theseus-check.json").read_text())
+        parts = {row["part"]: row for row in result["parts"]}
+        assert len(parts) == 10 and {row["verdict"] for row in parts.values()} == {"ok"}, job.said()
+        assert result["command"] == "theseus run -- PROGRAM" and not result["exclude"]
+        assert "the net plugin carries the traffic" in parts["theseus run"]["note"]
+        assert {len(each["seconds"]) for each in result["timings"] if each["bytes"] <= 256 << 10} == {3}
+        unmeasured = [each["name"] for each in result["assumptions"] if each["measured"] is None]
+        assert unmeasured == ([] if verbs else ["detours: a NIC writing to itself"])
+
+        kept = verdicts(job)
+        assert len(kept) == 2 * job.ranks  # of the kernels, and of the plugin
+        job.lines.clear()
+        job.on_gpus(script_of(Program("ddp", steps=2)), launcher=[THESEUS, "run", "--tune", "--"])
+        job.finish()
+        said = job.said(1000)
+        assert "`theseus check` has passed for every GPU" in said and "the net plugin carries" in said, said
+        assert verdicts(job) == kept

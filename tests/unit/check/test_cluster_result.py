@@ -1,0 +1,68 @@
+"""The cluster check's advice, its page and its JSON file."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from theseus_py.check.cluster.advice import HOST_MEMORY, VERDICTS, conclude
+from theseus_py.check.cluster.hosts import Gpu, Host
+from theseus_py.check.cluster.page import page_of
+from theseus_py.check.cluster.result import LIBRARIES, Result, Timing
+from theseus_py.check.row import BAD, GOOD, LEFT_OUT, Row
+from theseus_py.finding import Finding
+
+STORED = Path(__file__).with_name("cluster-check-1.json")
+
+
+def concluded(verdicts, **fields):
+    hosts = [Host(f"node{host}.example.org", [host], gpus=[Gpu("H100", "pci", 90)]) for host in range(3)]
+    passed = dict.fromkeys((HOST_MEMORY, VERDICTS, *LIBRARIES), GOOD)
+    parts = [Row(LIBRARIES.get(part, part), "", verdict) for part, verdict in (passed | verdicts).items()]
+    result = Result(theseus="0", time=0, hosts=hosts, parts=parts, **fields)
+    conclude(result)
+    return result
+
+
+@pytest.mark.parametrize(
+    ("verdicts", "command", "passed"),
+    [
+        ({}, "theseus run -- PROGRAM", True),
+        ({"kernels": BAD}, "theseus run -- PROGRAM", False),
+        ({"plugin": BAD}, "theseus run --watch -- PROGRAM", False),
+        ({"nccl": LEFT_OUT, "plugin": LEFT_OUT}, "theseus run -- PROGRAM", True),
+        ({"nccl": BAD, "plugin": BAD}, "", False),
+        ({HOST_MEMORY: BAD}, "", False),
+    ],
+)
+def test_the_command_is_one_that_has_passed(verdicts, command, passed):
+    result = concluded(verdicts)
+    assert (result.command, result.passed, result.exclude) == (command, passed, [])
+
+
+@pytest.mark.parametrize(("seconds", "verdict", "tunes"), [(0.5, GOOD, True), (0.95, GOOD, False), (0.5, BAD, False)])
+def test_tuning_is_suggested_for_kernels_that_are_right_and_faster(seconds, verdict, tunes):
+    timings = [Timing("all_reduce", 1 << 20, 3, {"plugin": 1.0, "kernels": seconds})]
+    assert ("--tune" in concluded({VERDICTS: verdict}, timings=timings).reason) == tunes
+
+
+def test_only_faults_exclude_a_host_and_by_slurms_name_for_it():
+    findings = [Finding("a", "note", "", "node0.example.org"), Finding("b", "fault", "", "node2.example.org")]
+    result = concluded({}, findings=findings)
+    assert (result.exclude, result.passed) == (["node2"], False)
+
+
+def test_a_file_of_version_1_has_all_that_is_written_today():
+    result = msgspec.json.decode(STORED.read_bytes(), type=Result)
+    assert json.loads(msgspec.json.encode(result)) == json.loads(STORED.read_bytes())
+    page = page_of(result)
+    assert result.exclude and f"--exclude={','.join(result.exclude)}" in page
+    assert all(title in page for title in ("What to repair", "NICs and GPUs", "Libraries side by side"))
+
+
+def test_names_stay_text_on_the_page():
+    result = msgspec.json.decode(STORED.read_text().replace("host1", "<script>x</script>"), type=Result)
+    assert "<script" not in page_of(result) and "&lt;script&gt;" in page_of(result)

@@ -1,0 +1,84 @@
+"""Lists the NICs and GPUs that one launched process would use."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import ipaddress
+import socket
+import struct
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from theseus_py import _core, device
+from theseus_py.agent.hardware.judges.cluster import Device
+from theseus_py.agent.hardware.judges.symptoms import Part
+from theseus_py.agent.hardware.readers.sysfs import NicReader
+from theseus_py.check.cluster.hosts import Gpu, Nic
+from theseus_py.check.row import Row
+from theseus_py.errors import TheseusError
+
+_SIOCGIFADDR, _SIOCGIFMTU = 0x8915, 0x8921
+_COPY_BYTES, _COPIES = 16 << 20, 3
+
+
+def _ask(request: int, interface: str) -> bytes:
+    """Returns the answer's union; zeros if there is none."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as handle:
+        return fcntl.ioctl(handle, request, struct.pack("16s24x", interface.encode()))[16:]
+    return bytes(24)
+
+
+def _interface_of(name: str, address: str) -> str:
+    """A NIC may be named after its RDMA port or its address."""
+    names = [each for _, each in socket.if_nameindex()]
+    owners = (each for each in names if socket.inet_ntoa(_ask(_SIOCGIFADDR, each)[4:8]) == address)
+    return name if name in names else next(owners, "")
+
+
+def _nic_of(found: dict[str, Any]) -> Nic:
+    name, address = found["name"], found["address"]
+    interface = _interface_of(name, address)
+    subnet = ipaddress.ip_network((address.partition("%")[0], found["prefix"]), False) if found["prefix"] else ""
+    mtu = struct.unpack_from("i", _ask(_SIOCGIFMTU, interface))[0] if interface and address else found["port_mtu"]
+    return Nic(name, address, str(subnet), interface, found["port"], mtu, found["is_down"])
+
+
+def _copy_rate() -> float:
+    source, target, best = np.ones(_COPY_BYTES, np.uint8), np.ones(_COPY_BYTES, np.uint8), 0.0
+    for _ in range(_COPIES):
+        start = time.perf_counter()
+        np.copyto(target, source)
+        best = max(best, _COPY_BYTES / (time.perf_counter() - start))
+    return best
+
+
+def nics() -> Iterator[Row]:
+    """Yields one row: the NICs, their links as the agents would see them, and the rate of a copy in host memory."""
+    described, no_rdma = _core.describe_local_nics()
+    found, devices = [_nic_of(each) for each in described], []
+    for nic in found:
+        reader = NicReader(Path("/sys"), nic.port or nic.name, nic.address)
+        if reader.model and not nic.is_down:  # a veth's speed is made up
+            devices.append(Device(Part(nic.name), reader.model, reader.state().link))
+            nic.speed = devices[-1].link.speed
+    values = {"nics": found, "no_rdma": no_rdma, "devices": devices, "copy": _copy_rate()}
+    yield Row("inventory", "NICs", values=msgspec.to_builtins(values))
+
+
+def gpus() -> Iterator[Row]:
+    """Yields one row: the GPUs, their driver, and the version of the real NCCL."""
+    described = [device.describe(ordinal) for ordinal in range(device.count())]
+    found = [Gpu(each.name, each.pci or str(each.ordinal), each.sm, ordinal=each.ordinal) for each in described]
+    is_emulated, nccl = any(each.emulated for each in described), ""
+    machine = _core.checked_gpus() if found and not is_emulated else None
+    if machine is not None:
+        with contextlib.suppress(TheseusError):
+            nccl = _core.find_nccl()[1]
+    values = {"gpus": found, "is_emulated": is_emulated, "nccl": nccl, "driver": machine["driver"] if machine else ""}
+    yield Row("inventory", "GPUs", values=msgspec.to_builtins(values))

@@ -1,0 +1,50 @@
+"""Which hosts and NICs measure each other. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+
+from theseus_py.check.cluster.hosts import Nic
+
+__all__ = ["matchings", "nic_pairs", "partners_for"]
+
+
+def matchings(hosts: int) -> list[list[tuple[int, int]]]:
+    """Returns the pairs of each round. No two hosts meet twice, and of an odd number one rests in each round.
+
+    A NIC counts by its best result, so it needs only one healthy partner, and three rounds serve any number of hosts.
+    They are rounds of a round-robin tournament, each with near and distant partners. The first two join all hosts.
+    """
+    circle = hosts - 1 + hosts % 2  # the last seat stays fixed, and is empty for an odd number
+    rounds = []
+    for turn in sorted({0, 1 % circle, (circle + 1) // 2 % circle}) if hosts > 1 else ():
+        pairs = [((turn + step) % circle, (turn - step) % circle) for step in range(1, circle // 2 + 1)]
+        rounds.append([*pairs, (turn, circle)] if circle < hosts else pairs)
+    return rounds
+
+
+def partners_for(suspects: Sequence[int], hosts: int, met: Collection[frozenset[int]]) -> list[tuple[int, int]]:
+    """Gives each suspect a host that is none, if possible a new one. Where these run out, suspects meet each other."""
+    free, pairs, waiting = sorted(set(range(hosts)) - set(suspects)), [], list(suspects)
+    while waiting:
+        suspect = waiting.pop(0)
+        if choices := free or waiting:
+            partner = next((each for each in choices if frozenset((suspect, each)) not in met), choices[0])
+            choices.remove(partner)
+            pairs.append((suspect, partner))
+    return pairs
+
+
+def nic_pairs(ours: Sequence[Nic], theirs: Sequence[Nic]) -> list[tuple[Nic, Nic]]:
+    """Pairs two hosts' NICs as a job does: by subnet, then by name, and the rest in order."""
+    left, right, pairs = list(ours), list(theirs), []
+    keys: tuple[Callable[[Nic], str], ...] = (lambda nic: nic.subnet, lambda nic: nic.name)
+    for key in keys:
+        counts = Counter(map(key, left)), Counter(map(key, right))
+        for nic in [each for each in left if key(each) and counts[0][key(each)] == counts[1][key(each)] == 1]:
+            other = next(each for each in right if key(each) == key(nic))
+            pairs.append((nic, other))
+            left.remove(nic)
+            right.remove(other)
+    return [*pairs, *zip(left, right, strict=False)]

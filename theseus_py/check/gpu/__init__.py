@@ -1,0 +1,1 @@
+"""The parts of a check that run on GPUs. Each is a function that yields rows, in a process of its own."""
