@@ -222,7 +222,7 @@ site: $(SITE_VENV)/.made  ## build the manual into build/site/index.html; a brok
 wheel: $(WHEEL_VENV)/.made  ## build manylinux wheels into dist/; needs micromamba (WHEEL_PYTHONS="3.11 newest")
 	@PATH="$(CURDIR)/$(WHEEL_VENV)/bin:$$PATH" THESEUS_JOBS=$(JOBS) $(WHEEL_VENV)/bin/python -m wheels.build $(WHEEL_PYTHONS)
 
-test-wheel: $(WHEEL_VENV)/.made  ## check the wheels in dist/: their symbols, a small job, and fine-tuning on the newest torch
+test-wheel: $(WHEEL_VENV)/.made  ## check the wheels in dist/: their symbols, a small job, theseus check, and fine-tuning on the newest torch
 	@$(WHEEL_VENV)/bin/python -m wheels.check $(WHEEL_CHECKS)
 
 asan:  ## run the C++ tests under AddressSanitizer and UBSan

@@ -121,7 +121,20 @@ def check_finetune(folder: Path) -> None:
     run_as_installed(python, example / "run.py", *options, THESEUS_TORCH_ADAPTER="compiled")
 
 
-CHECKS = {"contents": check_contents, "two-ranks": check_two_ranks, "finetune": check_finetune}
+def check_cluster(folder: Path) -> None:
+    """`theseus check` passes on emulated GPUs, and the next job finds its verdicts. The checkout has the emulator."""
+    command = install(folder, FINETUNE_PYTHON).with_name("theseus")
+    test = ["make", "-C", str(ROOT), "test-training", "NVIDIA_TESTS=tests/training/test_cluster_check.py"]
+    if subprocess.run(test, env={**os.environ, "THESEUS_TEST_COMMAND": str(command)}, check=False).returncode != 0:
+        sys.exit(f"the cluster check has failed with {command}")
+
+
+CHECKS = {
+    "contents": check_contents,
+    "two-ranks": check_two_ranks,
+    "cluster": check_cluster,
+    "finetune": check_finetune,
+}
 
 
 def main() -> None:

@@ -16,6 +16,8 @@ LIBRARIES = Path(os.environ.get("THESEUS_BUILD_DIR", ROOT / "build")) / "tests" 
 FAKE_NCCL = LIBRARIES / "fake_nccl" / "libnccl.so.2"
 RUNTIME = LIBRARIES / "libfake_cudart.so"
 GPUS = 4
+# For programs that compare GPUs. The host copies ten to thirty times as fast, at a rate that varies threefold.
+STEADY_COPIES = {"FAKE_COPY_RATE": "400"}
 # The fake NVRTC compiles it into each kernel, which the library's cache cannot know.
 _DEVICE_HEADER = ROOT / "csrc" / "drivers" / "cuda" / "emu_device.h"
 
@@ -31,6 +33,15 @@ def environment(state: Path, nccl: Path = FAKE_NCCL) -> dict[str, str]:
         "THESEUS_NCCL": str(nccl),
         "THESEUS_KERNEL_CACHE": str(KERNELS / f"machine-{zlib.crc32(_DEVICE_HEADER.read_bytes()):08x}"),
     }
+
+
+def on_own_core(variable: str) -> list[str]:
+    """The start of a command whose GPUs compute on a core of their own, chosen by the host's number in `variable`.
+
+    Real GPUs of different hosts do not slow each other down.
+    """
+    cores = " ".join(map(str, sorted(os.sched_getaffinity(0))))
+    return ["bash", "-c", f'cores=({cores}); exec taskset -c ${{cores[{variable} % ${{#cores[@]}}]}} "$@"', "bash"]
 
 
 def with_runtime(state: Path) -> dict[str, str]:

@@ -36,6 +36,8 @@ def hgx_host(folder: Path, host: int, gpus: int) -> dict[str, str]:
     for nic, name in enumerate(names):
         switch, port = f"0000:{0xC0 + nic:x}", sysfs / name / "ports" / "1"
         place = sysfs / "devices" / f"pci{switch}" / f"{switch}:00.0" / f"0000:{0xD0 + nic:x}:00.0"
+        if place.exists():  # from an earlier job
+            continue
         place.mkdir(parents=True)
         port.mkdir(parents=True)
         (sysfs / name / "device").symlink_to(place)

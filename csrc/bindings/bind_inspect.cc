@@ -102,7 +102,7 @@ py::dict nic_details(const Attachment& interface, const Attachment* rdma) {
   return nic;
 }
 
-// The NICs that a communicator would have, and why it would not use RDMA.
+// The NICs that a communicator would have, why it would not use RDMA, and whether the host has such devices.
 py::tuple describe_local_nics() {
   Peer self;
   check(describe_nics(self));
@@ -111,7 +111,7 @@ py::tuple describe_local_nics() {
     if (self.attachments[rail].origin == Attachment::Origin::Doubtful) continue;
     nics.append(nic_details(self.attachments[rail], self.rdma.usable ? &self.rdma.ports[rail] : nullptr));
   }
-  return py::make_tuple(nics, self.rdma.why_not);
+  return py::make_tuple(nics, self.rdma.why_not, self.rdma.expected);
 }
 
 py::dict choose_algorithm(int collective, uint64_t bytes, int ranks, int hosts, int rails, const std::string& algo,

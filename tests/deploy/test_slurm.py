@@ -163,6 +163,7 @@ def test_the_check_names_nothing_on_a_healthy_cluster_and_then_each_of_five_faul
         status, said, result = checked(slurm)
         assert (status, result["findings"], result["exclude"]) == (0, [], []), said
         assert [row["verdict"] for row in result["parts"]] == ["ok"] * 5, said
+        assert "24 of 24 NICs measured" in said and "24 NICs heard others; 72 paths" in said, said
         assert "Run your job with: theseus run --replace-gloo -- PROGRAM" in said
 
         bed.cap(1, 1, 0.5)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.rigs.machine import STEADY_COPIES, on_own_core
 from benchmarks.rigs.steps import Program
 from benchmarks.rigs.training import Training, script_of
 
@@ -25,8 +26,9 @@ def verdicts(job):
 @pytest.mark.sample(1)
 def test_all_parts_pass_and_the_next_job_finds_their_verdicts(verbs):
     with Training(rate="200mbit", verbs=verbs) as job:
+        steady = [*on_own_core("PET_NODE_RANK"), "env", *map("=".join, STEADY_COPIES.items())]
         # The emulated machine compiles kernels with g++.
-        job.on_gpus(["--no-python", THESEUS, "check", "--time-limit", "240"], launcher=[])
+        job.on_gpus(["--no-python", THESEUS, "check", "--time-limit", "120"], launcher=steady)
         job.finish(1200)
         result = json.loads((job.folder / "theseus-check.json").read_text())
         parts = {row["part"]: row for row in result["parts"]}

@@ -71,7 +71,7 @@ class Machine:
         return all(gpu.verdict is not None and uuids <= set(gpu.verdict.gpus) for gpu in self.gpus)
 
 
-def survey() -> Machine | None:
+def survey(time_limit: float = _SURVEY_SECONDS) -> Machine | None:
     """Return the GPUs that this process would see; None if there is none. Raises CheckError if the driver fails."""
     if not has_driver():
         return None
@@ -81,7 +81,7 @@ def survey() -> Machine | None:
             python_command(_WORKER, "survey"),
             Layout(1),
             on_report=lambda _, report: reports.append(report),
-            timeout=_SURVEY_SECONDS,
+            timeout=time_limit,
         )
     except RankFailed as failure:
         raise CheckError(f"cannot list the GPUs: {failure.reason}") from failure

@@ -94,7 +94,7 @@ class _Process:
     def __init__(self, supervisor: Supervisor, part: Part) -> None:
         self.part, self.outcome = part, Outcome()
         self.offer: str | None = None  # once it is ready: the unique id that it has made, if it is its group's first
-        self.is_cancelled = False
+        self.is_cancelled = self.was_ready = False
         variables = part_environment(part.environment, shares_gpu=part.shares_gpu)
         if seat := part.seat:
             variables |= {"RANK": str(seat.rank), "WORLD_SIZE": str(seat.ranks), "LOCAL_RANK": str(seat.local_rank)}
@@ -133,7 +133,7 @@ class _Process:
 
     def last_row(self, code: int | None, seconds: float) -> Row | None:
         """The row for an end that the part could not report itself. `code`: its status before it was killed."""
-        if self.is_cancelled and self.offer is not None:
+        if self.is_cancelled and self.was_ready:
             return Row(self.part.name, "all of this part", LEFT_OUT, note="another of its processes did not start")
         if code == 0:
             return None
@@ -180,7 +180,7 @@ def _start_groups(supervisor: Supervisor, seated: Sequence[_Process], seconds: f
         if seat.group in ids:
             each.tell(ids[seat.group])
         elif not each.has_ended:
-            each.is_cancelled = True
+            each.is_cancelled, each.was_ready = True, each.offer is not None
             each.child.signal(signal.SIGKILL)
 
 

@@ -30,13 +30,17 @@ def _line(word: str, text: str) -> None:
 
 
 class _Progress:
-    def __init__(self, is_shown: bool) -> None:
-        self._is_shown = is_shown
+    """Keeps the files current, because a launcher kills all processes at once when a host fails."""
 
-    def begins(self, doing: str) -> None:
+    def __init__(self, is_shown: bool, page: Path, data: Path) -> None:
+        self._is_shown, self._page, self._data = is_shown, page, data
+
+    def begins(self, doing: str, so_far: Result) -> None:
         if self._is_shown:
             say(f"{doing} ...")
             out.file.flush()
+            with contextlib.suppress(Failure):  # the last attempt tells
+                _write(so_far, self._page, self._data)
 
     def has_ended(self, rows: list[Row], findings: list[Finding]) -> None:
         if self._is_shown:
@@ -66,10 +70,12 @@ def check_and_report(place: Place | None, time_limit: float, output: Path, *, is
     try:
         if obstacle:
             raise Failure(f"{obstacle}: name another place with --output", exit_code=2)
-        result = check_cluster(control, time_limit, _Progress(control.rank == 0), is_thorough=is_thorough)
+        result = check_cluster(control, time_limit, _Progress(control.rank == 0, page, data), is_thorough=is_thorough)
         if control.rank == 0:
             _summarise(result)
             _write(result, page, data)
+            say(f"The details are in {page} and {data}.")
+            out.file.flush()
         elif result.error:  # the first process may be the lost one
             raise Failure(result.error)
     finally:
@@ -84,7 +90,7 @@ def _summarise(result: Result) -> None:
     say(styled((f"{headline(result)}.", "bold")))
     if result.error:
         _line(BAD, result.error)
-    for finding in result.faults:
+    for finding in result.findings:
         _line(finding.severity, finding.text)
     for row in result.failed_parts:
         _line(BAD, f"{row.part}: {row.in_words()}")
@@ -97,9 +103,16 @@ def _summarise(result: Result) -> None:
 
 def _write(result: Result, page: Path, data: Path) -> None:
     try:
-        page.write_text(page_of(result), encoding="utf-8")
-        data.write_bytes(msgspec.json.format(msgspec.json.encode(result)) + b"\n")
+        _replace(data, msgspec.json.format(msgspec.json.encode(result)) + b"\n")
+        _replace(page, page_of(result).encode())
     except OSError as error:
         raise Failure(f"cannot write {page} and {data}: {error.strerror}; name another place with --output") from error
-    say(f"The details are in {page} and {data}.")
-    out.file.flush()
+
+
+def _replace(file: Path, contents: bytes) -> None:
+    unfinished = file.with_name(f"{file.name}.{os.getpid()}")
+    try:
+        unfinished.write_bytes(contents)
+        unfinished.replace(file)
+    finally:
+        unfinished.unlink(missing_ok=True)

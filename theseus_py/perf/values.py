@@ -198,8 +198,8 @@ class Problem:
             tolerance = None if bounds is None else _tile(bounds, offset + start, count)
             return Expected(_tile(values, offset + start, count), tolerance)
         if name in ("all_gather", "gather", "alltoall"):
-            blocks = []
-            for peer in range(self.ranks):
+            blocks = [self.period(rank)[:0]]
+            for peer in range(start // share, min(-(-(start + count) // share), self.ranks)) if share else ():
                 first, end = max(start - peer * share, 0), min(start + count - peer * share, share)
                 blocks.append(_tile(self.period(peer), offset + first, max(end - first, 0)))
             return Expected(np.concatenate(blocks))

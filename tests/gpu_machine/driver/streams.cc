@@ -70,6 +70,8 @@ int cuEventElapsedTime(float* out, Event from, Event to) {
 }
 
 int cuMemcpyAsync(void* to, const void* from, size_t bytes, Stream stream) {
+  static const uint64_t megabytes = number_from("FAKE_COPY_RATE", 0);
+  if (megabytes != 0) CUDA_TRY(fake_compute(stream, bytes * 1000 / megabytes));
   return told(gpus().copy(device_of(stream), to, from, bytes, stream));
 }
 int fake_staged_copy(void* to, const void* from, size_t bytes, Stream stream) {

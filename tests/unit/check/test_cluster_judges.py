@@ -8,10 +8,10 @@ from collections import defaultdict
 
 import pytest
 
-from theseus_py.check.cluster.hosts import End, Gpu, Host, Nic, Path, Transfer, selecting
+from theseus_py.check.cluster.hosts import WRONG_BITS, End, Gpu, Host, Nic, Path, Transfer, selecting
 from theseus_py.check.cluster.judges.cabling import judge_cables, judge_paths
 from theseus_py.check.cluster.judges.equipment import judge_equipment
-from theseus_py.check.cluster.judges.gpus import slow_gpus
+from theseus_py.check.cluster.judges.gpus import slow_gpus, usual_rates
 from theseus_py.check.cluster.judges.rates import NicRates
 from theseus_py.check.cluster.rounds import matchings, nic_pairs, partners_for
 
@@ -40,8 +40,8 @@ def cluster(hosts=4, gpus=2):
         Host(
             f"h{host}",
             [host],
-            [Nic(name, mtu=9000) for name in NICS],
-            [Gpu("H100", f"pci{gpu}", 90, rates={"arithmetic": 100, "to_host": 50}) for gpu in range(gpus)],
+            nics=[Nic(name, mtu=9000) for name in NICS],
+            gpus=[Gpu("H100", f"pci{gpu}", 90, rates={"arithmetic": 100, "to_host": 50}) for gpu in range(gpus)],
         )
         for host in range(hosts)
     ]
@@ -126,6 +126,20 @@ def test_a_bad_path_between_healthy_nics_names_no_host(rate, kind):
     assert named(NicRates([first._replace(rate=rate), *rest]).findings({})) == [(kind, "", "")]
 
 
+def test_a_path_that_fails_once_and_then_passes_is_no_fault():
+    first, *rest = transfers(8)
+    failed = first._replace(rate=0)
+    assert NicRates([failed, *rest]).failed_paths() == {frozenset(first[:2])}
+    assert not list(NicRates([failed, *rest, first]).findings({}))
+
+
+def test_wrong_bits_are_a_fault_even_if_the_nic_passes_otherwise():
+    good, end = transfers(8), End("h2", "eth1")
+    spoilt = [each._replace(rate=0, failure=f"3 words {WRONG_BITS}") for each in good if each.source == end]
+    assert named(NicRates(good + spoilt[:1]).findings({})) == [("wrong_bits", "", "")]
+    assert named(NicRates(good + spoilt[:2]).findings({})) == [("wrong_bits", *end)]
+
+
 def cabled(hosts, switch_of):
     subnets = {End(f"h{host}", nic): f"net-{nic}" for host in range(hosts) for nic in NICS}
     heard = {end: {} for end in subnets}
@@ -184,15 +198,40 @@ def test_spare_ports_and_the_mtus_of_two_hosts_name_no_host():
     assert named(judge_equipment(hosts)) == [("wrong_mtu", "", "eth0")]
 
 
+def test_of_two_hosts_the_one_that_has_less_is_named():
+    hosts = cluster(2)
+    hosts[0].gpus.pop()
+    hosts[1].no_rdma = "no device"
+    assert named(judge_equipment(hosts)) == [("gpu_missing", "h0", ""), ("no_rdma", "h1", "")]
+
+
+def test_rdma_devices_that_no_host_can_use_are_noted():
+    hosts = cluster()
+    for host in hosts:
+        host.no_rdma, host.has_rdma_devices = "too little locked memory", True
+    (finding,) = judge_equipment(hosts)
+    assert finding.severity == "note" and finding.text.endswith("too little locked memory")
+
+
+def test_a_gpu_without_links_is_named_and_its_peers_are_not():
+    hosts = cluster(gpus=3)
+    for host in hosts:
+        for gpu in host.gpus:
+            gpu.rates |= {"peer": 100, "far_peer": 0 if host is hosts[1] else 100}
+    assert len(list(slow_gpus(hosts, usual_rates(hosts)))) == 3
+    hosts[1].gpus[2].rates["peer"] = 0
+    assert [gpu for gpu, _ in slow_gpus(hosts, usual_rates(hosts))] == [hosts[1].gpus[2]]
+
+
 def test_gpus_are_compared_by_model_and_their_links_by_place():
     hosts = cluster()
     for host in hosts:
         host.gpus[1].rates["to_host"] = 20  # on the far socket of every host
     hosts[0].gpus.append(Gpu("A100", "other", 80, rates={"arithmetic": 30}))
-    assert not list(slow_gpus(hosts))
+    assert not list(slow_gpus(hosts, usual_rates(hosts)))
     hosts[1].gpus[0].rates["to_host"] = 25
     hosts[2].gpus[1].rates["arithmetic"] = 70
-    assert [finding.text for _, finding in slow_gpus(hosts)] == [
+    assert [finding.text for _, finding in slow_gpus(hosts, usual_rates(hosts))] == [
         "GPU pci0 of host h1 copies to the host at 50 % of the rate of its peers",
         "GPU pci1 of host h2 computes at 70 % of the rate of its peers",
     ]

@@ -19,7 +19,7 @@ STORED = Path(__file__).with_name("cluster-check-1.json")
 
 
 def concluded(verdicts, **fields):
-    hosts = [Host(f"node{host}.example.org", [host], gpus=[Gpu("H100", "pci", 90)]) for host in range(3)]
+    hosts = [Host(f"node{host}.example.org", [host], f"node{host}", gpus=[Gpu("H100", "pci", 90)]) for host in range(3)]
     passed = dict.fromkeys((HOST_MEMORY, VERDICTS, *LIBRARIES), GOOD)
     parts = [Row(LIBRARIES.get(part, part), "", verdict) for part, verdict in (passed | verdicts).items()]
     result = Result(theseus="0", time=0, hosts=hosts, parts=parts, **fields)
@@ -35,10 +35,11 @@ def concluded(verdicts, **fields):
         ({"plugin": BAD}, "theseus run --watch -- PROGRAM", False),
         ({"nccl": LEFT_OUT, "plugin": LEFT_OUT}, "theseus run -- PROGRAM", True),
         ({"nccl": BAD, "plugin": BAD}, "", False),
-        ({HOST_MEMORY: BAD}, "", False),
+        ({HOST_MEMORY: BAD, "plugin": LEFT_OUT, "kernels": LEFT_OUT}, "theseus run --watch -- PROGRAM", False),
+        ({HOST_MEMORY: BAD, "nccl": BAD}, "", False),
     ],
 )
-def test_the_command_is_one_that_has_passed(verdicts, command, passed):
+def test_the_command_relies_only_on_what_has_passed(verdicts, command, passed):
     result = concluded(verdicts)
     assert (result.command, result.passed, result.exclude) == (command, passed, [])
 

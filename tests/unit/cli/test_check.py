@@ -49,10 +49,10 @@ def result() -> dict:
     return json.loads(Path("theseus-check.json").read_text())
 
 
-def check(ranks: Sequence[Variables], *arguments: str) -> list[tuple[int, str]]:
+def check(ranks: Sequence[Variables], *arguments: str, launcher: Sequence[str] = ()) -> list[tuple[int, str]]:
     """Starts the command once for each environment. Returns each one's exit status and output."""
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    started = [subprocess.Popen([*CHECK, *arguments], env={**os.environ, **each}, **pipes) for each in ranks]
+    started = [subprocess.Popen([*launcher, *CHECK, *arguments], env={**os.environ, **each}, **pipes) for each in ranks]
     outputs = [" ".join(each.communicate(timeout=280)[0].split()) for each in started]
     return [(each.returncode, output) for each, output in zip(started, outputs, strict=True)]
 
@@ -142,6 +142,18 @@ def test_a_lost_process_leaves_what_was_found_until_then(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
+def test_a_check_that_is_killed_leaves_no_older_result(tmp_path: Path) -> None:
+    Path("theseus-check.json").write_text('{"passed": true}')
+    deed = "os.kill(os.getppid(), signal.SIGKILL)"
+    check(
+        [{"GROUP_RANK": "1", **loading(IN_PART.format(part="on_host", deed=deed), tmp_path)}],
+        "--output",
+        "theseus-check",
+    )
+    assert not result()["passed"] and "collectives in host memory" in result()["error"] and result()["hosts"]
+
+
+@pytest.mark.slow
 def test_a_wrong_bfloat16_between_hosts_fails_the_check(tmp_path: Path) -> None:
     done = check(job(TWO_HOSTS, {"THESEUS_DEVICE": "host", **loading(WRONG_BFLOAT16, tmp_path)}))
     assert [status for status, _ in done] == [1, 1]
@@ -165,19 +177,39 @@ def test_a_fault_of_the_job_in_a_settings_file_does_not_fail_the_gpus(tmp_path: 
 
 @needs_gpus
 @pytest.mark.realtime
-def test_a_slow_gpu_and_one_that_hangs_are_named_and_the_others_go_on(tmp_path: Path) -> None:
-    ranks = job(Layout(4, hosts=4), {"FAKE_GPUS": "1"})
+def test_a_slow_gpu_is_named_and_the_other_host_goes_on(tmp_path: Path) -> None:
+    ranks = job(Layout(2, hosts=2), {"FAKE_GPUS": "1", **gpu_machine.STEADY_COPIES})
     for number, rank in enumerate(ranks):
         (tmp_path / str(number)).mkdir()
         rank.update(gpu_machine.environment(tmp_path / str(number)))
-    ranks[1]["FAKE_KERNELS"], ranks[2]["FAKE_KERNELS"] = "20", "hang"
-    (status, said), *_ = check(ranks, "--time-limit", "15")
-    assert [(each["host"], each["kind"]) for each in result()["findings"]] == [
-        ("host2", "gpu_fails"),
-        ("host1", "gpu_slow"),
-    ], said
-    kernels = next(row for row in result()["parts"] if row["part"] == "Theseus's kernels")
-    assert status == 1 and kernels["verdict"] == "ok" and kernels["what"].endswith("on 2 GPUs"), said
+    (tmp_path / "0" / "slow0").write_text("2")
+    (status, said), _ = check(ranks, "--time-limit", "240", launcher=gpu_machine.on_own_core("RANK"))
+    assert [(each["host"], each["kind"]) for each in result()["findings"]] == [("host0", "gpu_slow")], said
+    assert status == 1 and "copies in its memory at" in said and "among 1 rank on 1 host" in said, said
+
+
+@needs_gpus
+@pytest.mark.realtime
+def test_a_broken_gpu_is_named_and_its_peers_are_still_measured(tmp_path: Path) -> None:
+    (tmp_path / "full1").touch()
+    variables = gpu_machine.environment(tmp_path) | {
+        "FAKE_GPUS": "3",
+        "THESEUS_NCCL": "/missing",
+        **gpu_machine.STEADY_COPIES,
+    }
+    [(status, said)] = check([variables], "--output", "theseus-check", "--time-limit", "240")
+    (finding,) = result()["findings"]
+    assert status == 1 and finding["gpu"] == "0000:e1:00.0" and "out of memory" in finding["text"], said
+    assert ["peer" in gpu.get("rates", {}) for gpu in result()["hosts"][0]["gpus"]] == [True, False, True]
+
+
+@needs_gpus
+@pytest.mark.slow
+def test_without_nvrtc_the_copies_are_measured_and_no_host_is_excluded(tmp_path: Path) -> None:
+    variables = {"FAKE_GPUS": "1", "THESEUS_NVRTC": "/missing"}
+    [(status, said)] = check([gpu_machine.environment(tmp_path) | variables], "--output", "theseus-check.html")
+    assert status == 1 and "only copies are measured" in said and not result()["exclude"], said
+    assert [row["part"] for row in result()["parts"] if row["verdict"] == "failed"] == ["kernels on each host"], said
 
 
 @needs_gpus

@@ -128,7 +128,7 @@ class Gpus(Source):
             self._pids, self._changed_at, self._search_at = job.pids, now, now
         if now >= self._search_at:  # ever more rarely, since a process seldom takes a GPU late
             self._search_at = now + max(4.0, now - self._changed_at)
-            self.search([pid for pid in job.pids if uses_cuda(pid)])
+            self._search([pid for pid in job.pids if uses_cuda(pid)])
         if self._nvml is None:
             return Result({})
         if memory := now >= self._memory_at or len(self._nvml.gpus) > len(self._judges):
@@ -142,8 +142,13 @@ class Gpus(Source):
                 devices.append(Device(part, gpu.model, judge.links.best))
         return Result(symptoms, Facts(tuple(devices)))
 
-    def search(self, pids: list[int]) -> None:
-        """Adds the GPUs that these processes use now."""
+    def watch(self, address: str) -> None:
+        """Adds the GPU at this PCI address, whichever process uses it."""
+        with contextlib.suppress(OSError):
+            self._nvml = self._nvml or Nvml(self._library)
+            self._nvml.add(gpu for gpu in self._nvml.visible() if gpu.address == address)
+
+    def _search(self, pids: list[int]) -> None:
         if pids:
             with contextlib.suppress(OSError):
                 self._nvml = self._nvml or Nvml(self._library)

@@ -1,6 +1,6 @@
 """The check of a whole cluster, which `theseus check` runs under a launcher.
 
-    steps       the order of the steps, which host_steps, nic_steps and job_steps have
+    steps       the order of the steps, which inventory, nic_steps, gpu_steps and job_steps have
     control     how the launched processes start parts together and share the outcomes
     probes/     the parts that need no GPU; those for GPUs are in theseus_py.check.gpu
     judges/     turn measurements into findings; pure

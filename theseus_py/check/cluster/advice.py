@@ -6,12 +6,11 @@ from theseus_py.check.cluster.result import LIBRARIES, Result
 from theseus_py.check.row import BAD, GOOD
 from theseus_py.finding import worst_first
 from theseus_py.report import words
-from theseus_py.report.history import node_name
 
 __all__ = ["HOST_MEMORY", "VERDICTS", "conclude", "headline"]
 
 HOST_MEMORY, VERDICTS = "host memory", "kernels on each host"
-_WORTH_TUNING = 1.1
+_WORTH_TUNING, _LARGE_BYTES = 1.1, 1 << 20
 _RUN = "theseus run {}-- PROGRAM"
 
 
@@ -19,7 +18,8 @@ def conclude(result: Result) -> None:
     """Fills in what follows from the findings and the parts."""
     result.findings = worst_first(result.findings)
     result.passed = not (result.faults or result.failed_parts or result.error)
-    result.exclude = [node_name(host.name) or host.name for host in result.hosts if host.name in result.faulty_hosts]
+    faulty = result.faulty_hosts
+    result.exclude = list(dict.fromkeys(host.node for host in result.hosts if host.name in faulty))
     option, result.reason = _way_to_run(result)
     result.command = "" if option is None else _RUN.format(option and f"{option} ")
 
@@ -29,29 +29,35 @@ def _way_to_run(result: Result) -> tuple[str | None, str]:
         row = result.row_of(LIBRARIES.get(part, part))
         return row.verdict if row else ""
 
-    if result.error or verdict(HOST_MEMORY) != GOOD:
+    if result.error:
+        return None, "Run the check again, since it has not tried everything."
+    if verdict(HOST_MEMORY) != GOOD and verdict("nccl") != GOOD:
         return None, "No job has passed on these hosts. Repair what is listed, and check again."
     if not any(host.gpus for host in result.hosts):
         return "--replace-gloo", "No GPU is visible. With that option, PyTorch jobs on CPUs use Theseus."
     if verdict("plugin") == GOOD:
-        gain = _best_gain(result)
-        if gain >= _WORTH_TUNING and verdict("kernels") == verdict(VERDICTS) == GOOD:
-            gained = f"Theseus's kernels were up to {gain:.2f} times as fast"
-            return (
-                "",
-                f"The job keeps NCCL's bits. {gained}; --tune lets it use them, and changes the last bits of sums.",
-            )
-        return "", "The job keeps NCCL's kernels and bits."
+        return "", _of_default(result, may_tune=verdict("kernels") == verdict(VERDICTS) == GOOD)
     if verdict("nccl") == GOOD:
-        return "--watch", "NCCL has passed alone, but not under Theseus. That option only watches the job."
+        return (
+            "--watch",
+            "NCCL has passed alone, but not under Theseus. That option leaves the job to NCCL, and only watches it.",
+        )
     if verdict("kernels") == GOOD and BAD not in (verdict("nccl"), verdict("plugin")):
         return "", "No real NCCL was found, so the job would run on Theseus's kernels."
     return None, "No library has passed on these GPUs. Repair what is listed, and check again."
 
 
-def _best_gain(result: Result) -> float:
-    times = (each.seconds for each in result.timings if {"plugin", "kernels"} <= each.seconds.keys())
-    return max((each["plugin"] / each["kernels"] for each in times), default=0.0)
+def _of_default(result: Result, *, may_tune: bool) -> str:
+    row = result.row_of(LIBRARIES["plugin"])
+    text = "The job keeps NCCL's kernels and bits."
+    if row is not None and "heals" in row.values:
+        text += " It heals through the net plugin." if row.values["heals"] else f" But {row.note}."
+    times = (each.seconds for each in result.timings if each.bytes >= _LARGE_BYTES)
+    gain = max((each["plugin"] / each["kernels"] for each in times if {"plugin", "kernels"} <= each.keys()), default=0)
+    if may_tune and gain >= _WORTH_TUNING:
+        text += f" Theseus's kernels were up to {gain:.2f} times as fast for large calls."
+        text += " With --tune a job uses them where they are faster, which changes the last bits of its sums."
+    return text
 
 
 def headline(result: Result) -> str:
@@ -60,7 +66,7 @@ def headline(result: Result) -> str:
     if result.error:
         return "The check has ended early"
     if result.faults:
-        return f"{words.count(len(result.faults), 'fault')} on {hosts}"
+        return f"{words.count(len(result.faults), 'fault')} among {hosts}"
     if result.failed_parts:
         return f"No fault on {hosts}, but {words.count(len(result.failed_parts), 'part')} of the check failed"
     return f"No fault on {hosts}"

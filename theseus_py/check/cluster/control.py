@@ -54,7 +54,7 @@ class Control:
             "THESEUS_JOB_ID": self.job,
             "THESEUS_RECORD_DIR": "off",
             "THESEUS_METRICS_PORT": "0",
-            "NCCL_COMM_ID": "",
+            "NCCL_COMM_ID": None,
             "MASTER_ADDR": place.address if place else None,
         }
 

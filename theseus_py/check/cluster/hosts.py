@@ -7,7 +7,9 @@ from typing import NamedTuple
 
 import msgspec
 
-__all__ = ["End", "Gpu", "Host", "Nic", "Path", "Transfer", "selecting"]
+__all__ = ["WRONG_BITS", "End", "Gpu", "Host", "Nic", "Path", "Transfer", "selecting"]
+
+WRONG_BITS = "have arrived with other bits"  # ends the failure of such a transfer
 
 
 class Nic(msgspec.Struct, omit_defaults=True):
@@ -42,13 +44,16 @@ class Gpu(msgspec.Struct, omit_defaults=True):
 
 
 class Host(msgspec.Struct):
-    """`ranks` are the launched processes on it. `no_rdma` says why it would use TCP."""
+    """`ranks` are the launched processes on it, and `node` its name for Slurm. `no_rdma` says why it would use TCP."""
 
     name: str
     ranks: list[int]
+    node: str = ""
+    cores: int = 0
     nics: list[Nic] = []
     gpus: list[Gpu] = []
     no_rdma: str = ""
+    has_rdma_devices: bool = False
     driver: str = ""
 
 

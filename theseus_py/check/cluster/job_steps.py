@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 from theseus_py.check.cluster.advice import HOST_MEMORY
-from theseus_py.check.cluster.hosts import selecting
+from theseus_py.check.cluster.hosts import Gpu, selecting
+from theseus_py.check.cluster.probes.rehearsal import SLOWED_RANK
 from theseus_py.check.cluster.result import LIBRARIES, Timing
-from theseus_py.check.cluster.state import GPU_PARTS, PROBES, State
-from theseus_py.check.row import GOOD, Row
+from theseus_py.check.cluster.state import GPU_PARTS, PROBES, State, left_out
+from theseus_py.check.row import BAD, GOOD, Row
 from theseus_py.check.runner import Outcome, Part, Seat
 from theseus_py.report.words import count
 from theseus_py.settings import setting
@@ -20,6 +22,7 @@ __all__ = ["compare_libraries", "rehearse_healing", "try_host_memory"]
 _PATIENCE = 2 / 3
 # NCCL's start on many hosts is slow, and the net plugin's own check may take 90 s.
 _LIBRARY_LIMITS = 4
+_RANKS_IN_LIMIT = 256  # an all-to-all among more takes longer to connect
 _REHEARSAL_SECONDS = 60.0
 _REHEARSING_HOSTS = 3  # the fewest among which a slow NIC stands out
 _HIGHEST_PACE = 25e6  # bytes per second, so that one core feeds all NICs of a host
@@ -34,16 +37,17 @@ def _strict(seconds: float) -> dict[str, str | None]:
 def try_host_memory(state: State) -> Iterator[Row]:
     """Has a rank for each launched process."""
     places = [(rank, local) for host in state.usable_hosts for local, rank in enumerate(host.ranks)]
-    settings = _strict(state.limit) | {"THESEUS_DEVICE": "host"}
+    seconds = state.limit * max(1, len(places) / _RANKS_IN_LIMIT)
+    settings = _strict(seconds) | {"THESEUS_DEVICE": "host"}
     step = [
         (
             rank,
-            Part(HOST_MEMORY, f"{PROBES}.data", "on_host", state.limit, {}, settings, Seat("", n, len(places), local)),
+            Part(HOST_MEMORY, f"{PROBES}.data", "on_host", seconds, {}, settings, Seat("", n, len(places), local)),
         )
         for n, (rank, local) in enumerate(places)
     ]
     what = f"every kind of call among {count(len(places), 'rank')} on {count(len(state.usable_hosts), 'host')}"
-    outcomes = state.control.run(step, state.limit)
+    outcomes = state.control.run(step, seconds)
     yield state.failure_of(HOST_MEMORY, what, [rank for rank, _ in places], outcomes) or Row(HOST_MEMORY, what)
 
 
@@ -52,11 +56,16 @@ def _has_network(state: State) -> bool:
     return row is not None and row.verdict == GOOD
 
 
+def _working_gpus(state: State) -> list[tuple[Gpu, int]]:
+    """Each with its place in its host. If all hosts have faults, these still leave out the GPUs that are broken."""
+    return [(gpu, local) for host in state.usable_hosts for local, gpu in enumerate(host.gpus) if gpu.rates]
+
+
 def _on_all_gpus(
     state: State, name: str, function: str, arguments: Mapping[str, Any], settings: Mapping[str, str | None]
 ) -> tuple[Row | None, Outcome]:
     """Returns the row of a failure, and the first rank's outcome."""
-    places = [(gpu, local) for host in state.usable_hosts for local, gpu in enumerate(host.gpus)]
+    places = _working_gpus(state)
     seconds, (module, _, function) = _LIBRARY_LIMITS * state.limit, function.rpartition(".")
     step = []
     for rank, (gpu, local) in enumerate(places):
@@ -70,9 +79,9 @@ def _on_all_gpus(
 
 def compare_libraries(state: State, library: str) -> Iterator[Row]:
     """`library` is a key of LIBRARIES. Under "plugin", the net plugin makes its own check and keeps the verdict."""
-    name, gpus = LIBRARIES[library], sum(len(host.gpus) for host in state.usable_hosts)
-    if not _has_network(state) or gpus < 2:
-        yield state.leave_out(name, "it needs two GPUs, and a pass in host memory")
+    name, gpus = LIBRARIES[library], len(_working_gpus(state))
+    if gpus < 2 or not (_has_network(state) or library == "nccl"):
+        yield left_out(name, "it needs two GPUs" if gpus < 2 else "it needs a pass in host memory")
         return
     settings: dict[str, str | None] = {"THESEUS_DEVICE": "auto"}
     if library == "kernels":
@@ -81,7 +90,7 @@ def compare_libraries(state: State, library: str) -> Iterator[Row]:
             yield failure
             return
     elif not state.nccl:
-        yield state.leave_out(name, "not every host has a real NCCL; THESEUS_NCCL can name it")
+        yield left_out(name, "not every host has a real NCCL; THESEUS_NCCL can name it")
         return
     failure, first = _on_all_gpus(
         state, name, f"{GPU_PARTS}.libraries.measure", {"is_ours": library != "nccl"}, settings
@@ -95,8 +104,12 @@ def compare_libraries(state: State, library: str) -> Iterator[Row]:
         timings.setdefault(key, Timing(*key, gpus, {})).seconds[library] = values["seconds"]
     state.result.timings = [timings[key] for key in sorted(timings)]
     largest = [row for row in first.rows if row.values["collective"] == "all_reduce"][-1]
-    notes = first.notices if library == "plugin" else []
-    yield Row(name, f"{largest.what} on {gpus} GPUs", GOOD, largest.measured, note="; ".join(notes))
+    # The job's own line on its choice of a network.
+    choice = next((each for each in first.notices if library == "plugin" and "traffic between hosts" in each), "")
+    values = {"heals": choice.startswith("the net plugin carries")} if choice else {}
+    yield Row(name, f"{largest.what} on {gpus} GPUs", GOOD, largest.measured, note=choice, values=values)
+    if "check has failed" in choice:
+        yield Row("net plugin", "its own check", BAD, note=choice.partition(", because ")[2])
 
 
 def rehearse_healing(state: State) -> Iterator[Row]:
@@ -105,21 +118,26 @@ def rehearse_healing(state: State) -> Iterator[Row]:
     rails = max(map(len, nics.values()))
     hosts = [host for host in state.usable_hosts if len(nics[host.name]) == rails][:_REHEARSING_HOSTS]
     if not _has_network(state) or len(hosts) < 2 or rails < 2:
-        yield state.leave_out("healing", "it needs two hosts with two NICs each, and a pass in host memory")
+        yield left_out("healing", "it needs two hosts with two NICs each, and a pass in host memory")
         return
     agent = state.control.agent
     if not all(state.control.gather(agent not in ("", "off") and setting("THESEUS_HEALING") != "off", bool)):
-        yield state.leave_out("healing", "THESEUS_AGENT or THESEUS_HEALING is off")
+        yield left_out("healing", "THESEUS_AGENT or THESEUS_HEALING is off")
         return
     rate = int(min(_HIGHEST_PACE, *(min(nic.sends, nic.receives) / 2 for host in hosts for nic in nics[host.name])))
     settings = {"THESEUS_DEVICE": "host", "THESEUS_AGENT": agent, "THESEUS_ADAPT": "on", "THESEUS_NIC_RATE": str(rate)}
-    seconds, arguments = max(state.limit, _REHEARSAL_SECONDS), {"nics": rails, "rate": rate}
+    seconds, arguments = (
+        max(state.limit, _REHEARSAL_SECONDS),
+        {"nics": rails, "rate": rate, "slowed": nics[hosts[SLOWED_RANK].name][0].name},
+    )
     step = []
     for rank, host in enumerate(hosts):
         own, seat = settings | selecting(nics[host.name]), Seat("", rank, len(hosts))
         step.append((host.ranks[0], Part("healing", f"{PROBES}.rehearsal", "rehearse", seconds, arguments, own, seat)))
     outcomes = state.control.run(step, seconds)
-    if len(outcomes[0].rows) == 1 and outcomes[0].rows[0].values.get("floor"):
-        yield outcomes[0].rows[0]
-    elif failure := state.failure_of("healing", "a paced NIC", [rank for rank, _ in step], outcomes):
-        yield failure
+    failure = state.failure_of("healing", "a paced NIC", [rank for rank, _ in step], outcomes)
+    yield (
+        outcomes[0].rows[0]
+        if failure is None
+        else replace(failure, measured=outcomes[0].rows[0].measured if outcomes[0].rows else "")
+    )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import zlib
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
@@ -11,12 +10,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from theseus_py.check.cluster.hosts import End, Host, Nic, Path, Transfer, selecting
+from theseus_py.check.cluster.hosts import WRONG_BITS, End, Host, Nic, Path, Transfer, selecting
 from theseus_py.check.cluster.judges.cabling import judge_cables, judge_paths
 from theseus_py.check.cluster.judges.rates import NicRates
 from theseus_py.check.cluster.rounds import matchings, nic_pairs, partners_for
-from theseus_py.check.cluster.state import PROBES, State
-from theseus_py.check.row import GOOD, Row
+from theseus_py.check.cluster.state import PROBES, State, failure_in, left_out
+from theseus_py.check.row import BAD, GOOD, Row
 from theseus_py.check.runner import Outcome, Part, Seat
 from theseus_py.diagnosis.network import rate_text
 from theseus_py.finding import Finding
@@ -54,6 +53,10 @@ def _pairs(state: State, hosts: Sequence[tuple[int, int]]) -> list[_Pair]:
     return [pair for pair in pairs if not any(side.nic.is_down or side.end in dead for side in pair)]
 
 
+def _ends(pair: _Pair) -> frozenset[End]:
+    return frozenset(side.end for side in pair)
+
+
 def _takes_datagrams(nic: Nic) -> bool:
     return bool(nic.interface) and "." in nic.address and not nic.address.startswith("127.") and not nic.is_down
 
@@ -63,7 +66,7 @@ def trace_cables(state: State) -> Iterator[Row]:
     nics = {host.name: list(filter(_takes_datagrams, host.nics)) for host in state.hosts}
     hosts = [host for host in state.hosts if nics[host.name]]
     if len(hosts) < 2:
-        yield state.leave_out("cabling", "it needs two hosts whose NICs have IPv4 addresses")
+        yield left_out("cabling", "it needs two hosts whose NICs have IPv4 addresses")
         return
     targets, sent = defaultdict(list), {}
     for pair in (pair for each in matchings(len(state.hosts)) for pair in _pairs(state, each)):
@@ -82,12 +85,13 @@ def trace_cables(state: State) -> Iterator[Row]:
     what = "broadcasts, and packets up to the MTU"
     if failure := state.failure_of("cabling", what, [rank for rank, _ in step], outcomes):
         yield failure
-        return
     heard, paths = _heard(hosts, outcomes, sent)
     state.add(judge_cables({End(host, nic.name): nic.subnet for host, its in nics.items() for nic in its}, heard))
     state.add(judge_paths(paths))
+    if failure:
+        return
     if not paths and not heard:
-        yield state.leave_out("cabling", "no datagram has arrived, perhaps because of a firewall")
+        yield left_out("cabling", "no datagram has arrived, perhaps because of a firewall")
         return
     note = "" if heard else "no broadcast has arrived, as on a routed network, so only the MTUs are checked"
     yield Row("cabling", what, GOOD, f"{count(len(heard), 'NIC')} heard others; {count(len(paths), 'path')}", note=note)
@@ -100,9 +104,12 @@ def _heard(
     paths = []
     for host, outcome in zip(hosts, outcomes, strict=True):
         values = outcome.rows[0].values
+        if outcome.rows[0].verdict != GOOD:
+            continue
         heard |= {End(host.name, nic): counts for nic, counts in values["heard"].items()}
-        for other, theirs, ours, size in values["largest"]:
-            if (ends := (End(other, theirs), End(host.name, ours))) in sent:
+        for other, theirs, ours, size, is_steady in values["largest"]:
+            # A NIC that is nearly dead also loses large packets, but not always the same ones.
+            if (ends := (End(other, theirs), End(host.name, ours))) in sent and (is_steady or size >= sent[ends]):
                 paths.append(Path(*ends, size, sent[ends]))
     return heard, paths
 
@@ -114,7 +121,15 @@ def _run_pairs(state: State, pairs: Sequence[_Pair], *, is_loopback: bool = Fals
             settings = _OF_PAIR | selecting([nic])
             if is_loopback:  # or the two would share memory
                 settings["THESEUS_HOST"] = f"{state.control.job}-{rank}"
-            part = Part("NICs", f"{PROBES}.pair", "measure", state.limit, {}, settings, Seat(str(number), rank, 2))
+            part = Part(
+                "NICs",
+                f"{PROBES}.pair",
+                "measure",
+                state.limit,
+                {"nic": nic.port or nic.interface},
+                settings,
+                Seat(str(number), rank, 2),
+            )
             # Each launched process may be bound to cores of its own.
             step.append((host.ranks[host.nics.index(nic) * len(host.ranks) // len(host.nics)], part))
     outcomes = state.control.run(step, state.limit)
@@ -123,7 +138,8 @@ def _run_pairs(state: State, pairs: Sequence[_Pair], *, is_loopback: bool = Fals
 
 def _measure(state: State, pairs: Sequence[_Pair]) -> Iterator[Transfer]:
     for (one, other), outcomes in zip(pairs, _run_pairs(state, pairs), strict=True):
-        if failure := outcomes[0].failure or outcomes[1].failure:
+        if failures := list(filter(None, map(failure_in, outcomes))):
+            failure = next((each for each in failures if each.endswith(WRONG_BITS)), failures[0])
             failure = "nothing has arrived in time" if failure.startswith("Timeout") else failure
             yield from (Transfer(one.end, other.end, 0.0, failure), Transfer(other.end, one.end, 0.0, failure))
         elif all(outcome.rows[0].verdict == GOOD for outcome in outcomes):
@@ -135,22 +151,24 @@ def _measure(state: State, pairs: Sequence[_Pair]) -> Iterator[Transfer]:
 def measure_nics(state: State) -> Iterator[Row]:
     """All NICs of all hosts are measured at once in each round. Those that seem slow then get other partners."""
     if len(state.hosts) < 2:
-        yield state.leave_out("NICs", "it needs two hosts")
+        yield left_out("NICs", "it needs two hosts")
         return
     rounds = matchings(len(state.hosts))
     met = {frozenset(pair) for each in rounds for pair in each}
-    transfers = [transfer for each in rounds for transfer in _measure(state, _pairs(state, each))]
+    pairs = [_pairs(state, each) for each in rounds]
+    transfers = [transfer for each in pairs for transfer in _measure(state, each)]
     for _ in range(_RETESTS):
         if not (suspects := NicRates(transfers).suspects()):
             break
         names = {end.host for end in suspects}
-        rounds.append(
-            partners_for([n for n, host in enumerate(state.hosts) if host.name in names], len(state.hosts), met)
-        )
-        met.update(map(frozenset, rounds[-1]))
-        transfers += _measure(
-            state, [pair for pair in _pairs(state, rounds[-1]) if suspects & {side.end for side in pair}]
-        )
+        numbers = [number for number, host in enumerate(state.hosts) if host.name in names]
+        partners = partners_for(numbers, len(state.hosts), met)
+        met.update(map(frozenset, partners))
+        pairs.append([pair for pair in _pairs(state, partners) if not suspects.isdisjoint(_ends(pair))])
+        transfers += _measure(state, pairs[-1])
+    if failed := NicRates(transfers).failed_paths():  # one timeout among thousands of pairs proves nothing
+        pairs.append(list({_ends(pair): pair for each in pairs for pair in each if _ends(pair) in failed}.values()))
+        transfers += _measure(state, pairs[-1])
     rates = NicRates(transfers)
     speeds = defaultdict(list)
     for host in state.hosts:
@@ -160,15 +178,15 @@ def measure_nics(state: State) -> Iterator[Row]:
             )
             speeds[nic.name].append(nic.speed)
     state.add(rates.findings({name: median(its) for name, its in speeds.items()}))
-    state.add(_without_route(state.hosts, {end for end, _ in rates.best}))
+    state.add(_without_route(state.usable_hosts, {end for end, _ in rates.best}))
     _measure_loopback(state)
-    yield _summary(state, len(rounds))
+    yield _summary(state, len(pairs))
 
 
 def _without_route(hosts: Sequence[Host], measured: Collection[End]) -> Iterator[Finding]:
     """Where most NICs of a name have no partner, they are not meant to have one."""
     rails = defaultdict(list)
-    for host in (each for each in hosts if any(end.host == each.name for end in measured) or len(each.nics) == 1):
+    for host in hosts:
         for nic in (each for each in host.nics if not each.is_down):
             rails[nic.name].append(End(host.name, nic.name))
     for ends in rails.values():
@@ -195,7 +213,8 @@ def _summary(state: State, rounds: int) -> Row:
     nics = [nic for host in state.hosts for nic in host.nics]
     rates = [nic.sends for nic in nics if nic.sends]
     what = f"{len(rates)} of {count(len(nics), 'NIC')} measured in {count(rounds, 'round')}"
-    cores = state.control.gather(len(os.sched_getaffinity(0)), int)
-    is_short = any(sum(cores[rank] for rank in host.ranks) < len(host.nics) for host in state.hosts)
+    is_short = any(host.cores < len(host.nics) for host in state.hosts)
     note = "the check has fewer cores than NICs, which may limit the rates" if is_short else ""
-    return Row("NICs", what, GOOD, f"a median of {rate_text(median(rates))}" if rates else "", note=note)
+    return Row(
+        "NICs", what, GOOD if rates else BAD, f"a median of {rate_text(median(rates))}" if rates else "", note=note
+    )

@@ -7,7 +7,7 @@ from statistics import median
 
 from theseus_common.units import format_duration, format_size
 from theseus_py.check.cluster.advice import headline
-from theseus_py.check.cluster.hosts import Host
+from theseus_py.check.cluster.hosts import Gpu, Host
 from theseus_py.check.cluster.result import LIBRARIES, Assumption, Result, Timing
 from theseus_py.check.row import BAD, GOOD, Row
 from theseus_py.diagnosis.network import rate_text
@@ -74,8 +74,9 @@ def _findings(result: Result) -> Html:
 def _hosts(result: Result) -> Html:
     """Hosts with a fault come first."""
     faulty = {(each.host, each.nic or each.gpu) for each in result.faults}
-    arithmetic = [gpu.rates["arithmetic"] for host in result.hosts for gpu in host.gpus if gpu.rates]
-    hosts = sorted(result.hosts, key=lambda host: host.name not in result.faulty_hosts)
+    arithmetic = [gpu.rates["arithmetic"] for host in result.hosts for gpu in host.gpus if "arithmetic" in gpu.rates]
+    faulty_hosts = result.faulty_hosts
+    hosts = sorted(result.hosts, key=lambda host: host.name not in faulty_hosts)
     rows = [_host(host, faulty, median(arithmetic or [0.0])) for host in hosts]
     style = f"--letters:{min(max(len(host.name) for host in hosts), _LONGEST_NAME)}"
     legend = "A NIC shows the slower of its two directions" + (
@@ -87,6 +88,10 @@ def _hosts(result: Result) -> Html:
     return join(shown)
 
 
+def _speed_of(gpu: Gpu, usual: float) -> str:
+    return words.percent(gpu.rates["arithmetic"] / usual) if "arithmetic" in gpu.rates else ""
+
+
 def _host(host: Host, faulty: set[tuple[str, str]], usual: float) -> Html:
     def tile(part: str, name: str, detail: str) -> Html:
         state = "slow" if (host.name, part) in faulty else "fine" if detail else "was"
@@ -94,10 +99,7 @@ def _host(host: Host, faulty: set[tuple[str, str]], usual: float) -> Html:
 
     tiles = [
         *(tile(nic.name, nic.name, rate_text(min(nic.sends, nic.receives)) if nic.sends else "") for nic in host.nics),
-        *(
-            tile(gpu.pci, f"GPU {place}", words.percent(gpu.rates["arithmetic"] / usual) if gpu.rates else "")
-            for place, gpu in enumerate(host.gpus)
-        ),
+        *(tile(gpu.pci, f"GPU {place}", _speed_of(gpu, usual)) for place, gpu in enumerate(host.gpus)),
     ]
     return tag("div.host", tag("span.name", words.name(host.name, _LONGEST_NAME)), tag("span.nics", *tiles))
 
@@ -119,7 +121,9 @@ def _timings(timings: Sequence[Timing]) -> Html:
     rows = [
         (f"{each.collective} {format_size(each.bytes)}", *(cell(each, key) for key in LIBRARIES)) for each in timings
     ]
-    legend = tag("p.legend", f"Time and bus bandwidth on {timings[0].ranks:,} GPUs. All results were checked.")
+    legend = tag(
+        "p.legend", f"Time and bus bandwidth on {timings[0].ranks:,} GPUs. One further call of each was checked."
+    )
     return join([legend, table("timings", ("Collective", *LIBRARIES.values()), rows, open_rows=len(rows))])
 
 

@@ -15,9 +15,11 @@ from theseus_py.check.row import BAD, LEFT_OUT, Row
 from theseus_py.check.runner import Outcome
 from theseus_py.finding import Finding
 
-__all__ = ["GPU_PARTS", "PROBES", "State"]
+__all__ = ["GPU_PARTS", "PROBES", "State", "failure_in", "left_out"]
 
 PROBES, GPU_PARTS = "theseus_py.check.cluster.probes", "theseus_py.check.gpu"
+_NO_RDMA_PATH = "no RDMA path leads to"
+_OF_WAITING = ("killed after", "Timeout", "RemoteError")  # such a process has waited for one that has more to say
 
 
 @dataclass
@@ -57,17 +59,33 @@ class State:
         """Judges the links of each host's devices as the agents do in a job."""
         self.add(ClusterJudge().take(0.0, {host: Facts(tuple(its)).encode() for host, its in devices.items()}, ()))
 
-    def leave_out(self, part: str, why: str) -> Row:
-        """Returns the row of a part that cannot run here."""
-        return Row(part, "", LEFT_OUT, note=why)
+    def pool(self, kind: str) -> None:
+        """A failure of most hosts is one of their software, and leaving them out would not help."""
+        found = [each for each in self.result.findings if each.kind == kind]
+        if len(hosts := {each.host for each in found}) > max(1, len(self.hosts) // 2):
+            pooled = Finding(kind, "fault", f"{len(hosts)} of the {len(self.hosts)} hosts fail alike: {found[0].text}")
+            self.result.findings = [*(each for each in self.result.findings if each.kind != kind), pooled]
 
     def failure_of(self, part: str, what: str, ranks: Sequence[int], outcomes: Sequence[Outcome]) -> Row | None:
-        """Returns a row with each different failure and where it was first seen; None if all have passed."""
+        """Returns a row with each different failure and its hosts, the likely cause first; None if all have passed."""
         names = {rank: host.name for host in self.hosts for rank in host.ranks}
-        failures: dict[str, str] = {}
+        failures: dict[str, dict[str, None]] = defaultdict(dict)
         for rank, outcome in zip(ranks, outcomes, strict=True):
-            if outcome.failure:
-                failures.setdefault(outcome.failure, names[rank])
-        # A process that was only killed has waited for one that has more to say.
-        order = sorted(failures, key=lambda text: text.startswith("killed after"))
-        return Row(part, what, BAD, note=listed([f"on {failures[text]}: {text}" for text in order])) if order else None
+            if failure := failure_in(outcome):
+                failures[failure][names[rank]] = None
+        texts = []
+        for text in sorted(failures, key=lambda text: (text.startswith(_OF_WAITING), len(failures[text]))):
+            first, *others = failures[text]
+            texts.append(f"on {len(others) + 1} hosts: {text}" if others else f"on {first}: {text}")
+        values = {"failures": {text: list(hosts) for text, hosts in failures.items()}}
+        return Row(part, what, BAD, note=listed(texts), values=values) if texts else None
+
+
+def failure_in(outcome: Outcome) -> str:
+    """A job would go on over TCP where RDMA fails, at a fraction of its speed. To a check, that is a failure."""
+    return next((each for each in outcome.notices if _NO_RDMA_PATH in each), outcome.failure)
+
+
+def left_out(part: str, why: str) -> Row:
+    """Returns the row of a part that cannot run here."""
+    return Row(part, "", LEFT_OUT, note=why)

@@ -1,10 +1,10 @@
-"""Measures each GPU of a host alone: its memory, its arithmetic and its links, and what NVML says under that load."""
+"""Measures each GPU of a host: its memory, its arithmetic and its links, and what NVML says under that load."""
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 import msgspec
 import numpy as np
@@ -13,7 +13,8 @@ from theseus_py import device
 from theseus_py.agent.hardware.readers.nvml import LIBRARY
 from theseus_py.agent.hardware.sources import Gpus, Job
 from theseus_py.check.gpu.kernels import Kernel, words
-from theseus_py.check.row import Row
+from theseus_py.check.row import Row, shorten
+from theseus_py.errors import TheseusError
 
 KERNELS = """
 struct alignas(16) Vector { unsigned long long low, high; };
@@ -50,53 +51,66 @@ THESEUS_KERNEL(fence, Work, p) {
 NAMES = ("copy", "mix", "fence")
 _FIRST_BYTES, _MOST_BYTES, _GROWTH = 256 << 10, 256 << 20, 4
 _FIRST_ROUNDS, _MOST_ROUNDS = 64, 1 << 24
-# Long enough to hide a launch, and so short that one of the samples is not disturbed.
-_SAMPLE_SECONDS, _SAMPLES = 0.002, 5
+# A sample is long enough when a launch is a small part of it.
+_OVER_LAUNCH, _SHORTEST_SECONDS, _LONGEST_SECONDS = 20, 0.004, 0.05
+_SAMPLES = 5
 THREADS = 512
 _READINGS = 12  # a finding of the agents' judge takes up to ten
 
 
-def _best_rate(work: Callable[[int], None], stream: device.Stream, amount: int, most: int) -> float:
-    """Returns the amount that `work` does in a second."""
-    while True:
-        times = []
-        for _ in range(_SAMPLES):
-            start = time.perf_counter()
-            work(amount)
-            stream.synchronize()
-            times.append(time.perf_counter() - start)
-        if min(times) >= _SAMPLE_SECONDS or amount * _GROWTH > most:
-            return amount / min(times)
-        amount *= _GROWTH
-
-
 class _Gpu:
+    """Without NVRTC, which a job on NCCL does not need, only the driver's copies are measured."""
+
     def __init__(self, ordinal: int) -> None:
         self._ordinal, self._driver, self._stream = ordinal, device.driver(), device.Stream(ordinal)
-        self._copy, self._mix, self._fence = Kernel.load_all(self._driver, ordinal, NAMES, KERNELS)
         info = self._driver.device_info(ordinal)
         self._threads, self._blocks = min(THREADS, info["max_threads"]), 2 * info["multiprocessors"]
         self._source, self._target = (device.empty(_MOST_BYTES, np.uint8, ordinal) for _ in range(2))
-        self._rounds = _FIRST_ROUNDS
+        self._source.fill_bytes(1, self._stream)
+        self._rounds, self.note = _FIRST_ROUNDS, ""
+        try:
+            self._kernels = dict(zip(NAMES, Kernel.load_all(self._driver, ordinal, NAMES, KERNELS), strict=True))
+        except TheseusError as error:
+            self._kernels, self.note = {}, f"only copies are measured: {shorten(error.message)}"
+
+    def _best_rate(self, work: Callable[[int], None], amount: int, most: int) -> float:
+        """Returns the amount that `work` does in a second. Beyond `most`, it is queued several times."""
+        enough = 0.0
+        while True:
+            times = []
+            for _ in range(_SAMPLES):
+                start = time.perf_counter()
+                for _ in range(max(1, amount // most)):
+                    work(min(amount, most))
+                self._driver.synchronize_stream(self._ordinal, self._stream.handle)  # Stream.synchronize would sleep
+                times.append(time.perf_counter() - start)
+            enough = enough or min(max(_OVER_LAUNCH * min(times), _SHORTEST_SECONDS), _LONGEST_SECONDS)
+            if min(times) >= enough:
+                return amount / min(times)
+            amount *= _GROWTH
+
+    def _launch(self, name: str, blocks: int, threads: int, to: int, count: int) -> None:
+        self._kernels[name].launch(blocks, threads, words(to, self._source.address, count), self._stream.handle)
 
     def _by_driver(self, to: int, source: int) -> float:
         def copy(size: int) -> None:
             self._driver.copy(self._ordinal, to, source, size, self._stream.handle)
 
-        return _best_rate(copy, self._stream, _FIRST_BYTES, _MOST_BYTES)
+        return self._best_rate(copy, _FIRST_BYTES, _MOST_BYTES)
 
     def _by_one_block(self, to: int) -> float:
-        def copy(size: int) -> None:
-            self._copy.launch(1, self._threads, words(to, self._source.address, size // 16), self._stream.handle)
-
-        return _best_rate(copy, self._stream, _FIRST_BYTES, _MOST_BYTES)
+        return self._best_rate(
+            lambda size: self._launch("copy", 1, self._threads, to, size // 16), _FIRST_BYTES, _MOST_BYTES
+        )
 
     def _compute(self, rounds: int) -> None:
         self._rounds = rounds
-        self._mix.launch(self._blocks, self._threads, words(self._target.address, 0, rounds), self._stream.handle)
+        self._launch("mix", self._blocks, self._threads, self._target.address, rounds)
 
     def under_load(self, read: Callable[[], object]) -> None:
         """Calls `read` while the GPU computes, and compares the results of its multiprocessors."""
+        if not self._kernels:
+            return
         for _ in range(_READINGS):
             self._compute(self._rounds)
             read()
@@ -111,46 +125,49 @@ class _Gpu:
             "memory": self._by_driver(self._target.address, self._source.address),
             "to_host": self._by_driver(pinned, self._source.address),
             "from_host": self._by_driver(self._target.address, pinned),
-            "block_local": self._by_one_block(self._target.address),
-            "arithmetic": _best_rate(self._compute, self._stream, _FIRST_ROUNDS, _MOST_ROUNDS),
         }
         self._driver.release_pinned(pinned)
-        return rates | {"arithmetic": rates["arithmetic"] * self._blocks * self._threads}
+        if self._kernels:
+            rates["block_local"] = self._by_one_block(self._target.address)
+            rates["arithmetic"] = (
+                self._blocks * self._threads * self._best_rate(self._compute, _FIRST_ROUNDS, _MOST_ROUNDS)
+            )
+        return rates
 
     def with_peers(self, others: Sequence[int]) -> dict[str, float]:
-        """On PCIe, peers differ by their distance, so the fastest and the slowest are kept."""
-        peers = [other for other in others if self._driver.can_access_peer(self._ordinal, other)]
-        if not peers:
-            return {}
-        copies = []
-        for peer in peers:
-            self._driver.enable_peer(self._ordinal, peer)
-            there = device.empty(_MOST_BYTES, np.uint8, peer)
-            copies.append(self._by_driver(there.address, self._source.address))
-
-        def fences(count: int) -> None:
-            self._fence.launch(1, 1, words(there.address, 0, count), self._stream.handle)
-
-        return {
-            "peer": max(copies),
-            "far_peer": min(copies),
-            "block_peer": self._by_one_block(there.address),
-            "fences": _best_rate(fences, self._stream, _FIRST_ROUNDS, _MOST_ROUNDS),
-        }
+        """On PCIe, peers differ by their distance, so the fastest and the slowest are kept. One out of reach has 0."""
+        copies, there = [], None
+        for peer in others:
+            if self._driver.can_access_peer(self._ordinal, peer):
+                self._driver.enable_peer(self._ordinal, peer)
+                there = device.empty(_MOST_BYTES, np.uint8, peer)
+                copies.append(self._by_driver(there.address, self._source.address))
+            else:
+                copies.append(0.0)
+        rates = {"peer": max(copies), "far_peer": min(copies)}
+        if there is not None and self._kernels:
+            rates["block_peer"] = self._by_one_block(there.address)
+            rates["fences"] = self._best_rate(
+                partial(self._launch, "fence", 1, 1, there.address), _FIRST_ROUNDS, _MOST_ROUNDS
+            )
+        return rates
 
 
-def measure(ordinals: Sequence[int], peers: Sequence[int]) -> Iterator[Row]:
-    """Yields a row for each of these GPUs in turn, with its links to `peers`. Rates are per second."""
-    nvml, job = Gpus(LIBRARY), Job(frozenset([os.getpid()]))
+def alone(ordinals: Sequence[int]) -> Iterator[Row]:
+    """Yields a row for each of these GPUs in turn. Rates are per second."""
     for ordinal in ordinals:
-        gpu, pci = _Gpu(ordinal), device.describe(ordinal).pci.lower()
+        gpu, nvml = _Gpu(ordinal), Gpus(LIBRARY)
         rates = gpu.alone()
-        nvml.search([os.getpid()])
-        gpu.under_load(lambda: nvml.read(time.monotonic(), job))
-        symptoms, facts = nvml.read(time.monotonic(), job)
-        values = {
-            "rates": rates | gpu.with_peers([peer for peer in peers if peer != ordinal]),
-            "symptoms": next((found for part, found in symptoms.items() if part.gpu == pci), {}),
-            "devices": [each for each in facts.devices if each.part.gpu == pci],
-        }
-        yield Row("GPUs", str(ordinal), values=msgspec.to_builtins(values))
+        nvml.watch(device.describe(ordinal).pci.lower())
+        gpu.under_load(partial(nvml.read, 0.0, Job()))
+        symptoms, facts = nvml.read(0.0, Job())
+        nvml.close()
+        values = {"rates": rates, "symptoms": next(iter(symptoms.values()), {}), "devices": facts.devices}
+        yield Row("GPUs", str(ordinal), note=gpu.note, values=msgspec.to_builtins(values))
+
+
+def links(ordinals: Sequence[int], peers: Sequence[int]) -> Iterator[Row]:
+    """The same for their links to `peers`."""
+    for ordinal in ordinals:
+        rates = _Gpu(ordinal).with_peers([peer for peer in peers if peer != ordinal])
+        yield Row("GPUs", str(ordinal), values={"rates": rates})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from ctypes import byref, c_char, c_uint, c_ulonglong, c_void_p
 from pathlib import Path
 from typing import NamedTuple
@@ -76,15 +76,21 @@ class Nvml:
             self._call("EventSetFree", self._events)
         self._call("Shutdown")
 
+    def visible(self) -> list[Gpu]:
+        return [gpu for index in range(self._number("DeviceGetCount_v2") or 0) if (gpu := self._gpu(index))]
+
     def find(self, pids: Collection[int]) -> None:
         """Adds the GPUs of these processes to `gpus`."""
-        visible = [gpu for index in range(self._number("DeviceGetCount_v2") or 0) if (gpu := self._gpu(index))]
+        visible = self.visible()
         users = {gpu: self._pids(gpu) for gpu in visible}
         used = [gpu for gpu in visible if not users[gpu].isdisjoint(pids)]
         # In a container, NVML may list no processes, or their pids outside. It then shows only the container's GPUs.
         if not used and len(visible) <= len(pids):
             used = [gpu for gpu in visible if not any(map(uses_cuda, users[gpu]))]
-        for gpu in used:
+        self.add(used)
+
+    def add(self, gpus: Iterable[Gpu]) -> None:
+        for gpu in gpus:
             if gpu not in self.gpus:
                 self.gpus.append(gpu)
                 if self._events:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import median_high
 
-from theseus_py.check.cluster.hosts import End, Transfer
+from theseus_py.check.cluster.hosts import WRONG_BITS, End, Transfer
 from theseus_py.check.cluster.judges.peers import culprits, listed
 from theseus_py.diagnosis.network import rate_text
 from theseus_py.finding import Finding
@@ -32,11 +32,13 @@ class NicRates:
         by_name = defaultdict(list)
         for (end, _), rate in self.best.items():
             by_name[end.nic].append(rate)
-        overall = median_high(self.best.values()) if self.best else 0.0
+        self._overall = median_high(self.best.values()) if self.best else 0.0
         # Where most of a rail is dead, the rest tells its rate. A name that only one host has is no rail.
-        self._rails = {name: median_high([each for each in rates if each] or [0.0]) for name, rates in by_name.items()}
-        self._rails = {name: rate for name, rate in self._rails.items() if len(by_name[name]) > len(_WAYS)}
-        self._overall = overall
+        self._rails = {
+            name: median_high([each for each in rates if each] or [0.0])
+            for name, rates in by_name.items()
+            if len(rates) > len(_WAYS)
+        }
 
     @staticmethod
     def _ways_of(transfer: Transfer) -> tuple[_Way, _Way]:
@@ -58,21 +60,38 @@ class NicRates:
         low = {way for way, rate in self.best.items() if rate < _SLOW * self.usual(way[0])}
         return {end for end, _ in low - {way for way in self._culprits() if not self.best[way]}}
 
+    def _unexplained(self) -> list[Transfer]:
+        """The best transfer of each path on which no NIC is named."""
+        named = {end for end, _ in self._culprits()}
+        ascending = sorted(self._transfers, key=lambda each: each.rate)
+        return list({each[:2]: each for each in ascending if named.isdisjoint(each[:2])}.values())
+
+    def failed_paths(self) -> set[frozenset[End]]:
+        """Returns the pairs of NICs that have never exchanged data, and of which neither is proven to be at fault."""
+        return {frozenset((each.source, each.target)) for each in self._unexplained() if not each.rate}
+
     def findings(self, speeds: Mapping[str, float]) -> Iterator[Finding]:
         """`speeds` has the usual speed of each rail's links, or 0."""
-        culpable = self._culprits()
-        named = {end for end, _ in culpable}
-        for end in sorted(named):
+        yield from self._of_wrong_bits()
+        culpable, rest = self._culprits(), self._unexplained()
+        for end in sorted({end for end, _ in culpable}):
             yield self._of_nic(end, [way for way in _WAYS if (end, way) in culpable])
-        rest = [each for each in self._transfers if named.isdisjoint((each.source, each.target))]
         if failed := {frozenset(each[:2]): each for each in rest if not each.rate}:
             examples = listed([f"{each.source} and {each.target} ({each.failure})" for each in failed.values()])
             yield Finding("paths_fail", "fault", f"no data passes between these NICs: {examples}")
-        best = {each[:2]: each for each in sorted(rest, key=lambda each: each.rate)}.values()
-        if slow := [each for each in best if 0 < each.rate < _FAR_SLOWER * self._expected(each)]:
+        if slow := [each for each in rest if 0 < each.rate < _FAR_SLOWER * self._expected(each)]:
             examples = listed([f"{each.source} to {each.target} at {rate_text(each.rate)}" for each in slow])
             yield Finding("paths_slow", "note", f"these paths were slow, and no single NIC explains it: {examples}")
         yield from self._of_rails(speeds)
+
+    def _of_wrong_bits(self) -> Iterator[Finding]:
+        """No other result excuses them."""
+        paths = {frozenset((each.source, each.target)) for each in self._transfers if each.failure.endswith(WRONG_BITS)}
+        named = {end for end, count in Counter(end for path in paths for end in path).items() if count > 1}
+        for end in sorted(named):
+            yield Finding("wrong_bits", "fault", f"{end} has corrupted data with several partners", *end)
+        if rest := sorted(" and ".join(map(str, sorted(path))) for path in paths if named.isdisjoint(path)):
+            yield Finding("wrong_bits", "fault", f"data was corrupted between these NICs: {listed(rest)}")
 
     def _of_nic(self, end: End, ways: Sequence[str]) -> Finding:
         rate = max(self.best[end, way] for way in ways)
@@ -84,9 +103,17 @@ class NicRates:
 
     def _of_rails(self, speeds: Mapping[str, float]) -> Iterator[Finding]:
         """With two hosts, this is all that a slow NIC shows. Rails of unknown speed may be meant to differ."""
+        below = []
         for name, rate in self._rails.items():
             speed = speeds.get(name, 0.0)
             alike = median_high(each for other, each in self._rails.items() if speeds.get(other, 0.0) == speed)
             if 0 < rate < _FAR_SLOWER * alike:
                 text = f"the NICs named {name} reach {rate_text(rate)}, against {rate_text(alike)} for the other NICs"
                 yield Finding("rail_slow", "fault" if speed else "note", text, nic=name)
+            elif 0 < rate < _FAR_SLOWER * speed:
+                below.append(name)
+        if below:
+            text = f"most NICs named {', '.join(below)} reach less than half of their links' speed"
+            yield Finding(
+                "below_link", "note", f"{text}; if a core is the limit, as often over TCP, a slow one can pass"
+            )

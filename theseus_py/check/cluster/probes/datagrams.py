@@ -23,7 +23,7 @@ from theseus_py.check.row import Row
 _IP_PKTINFO, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE = 8, 10, 3
 _HEADERS = 28  # of IPv4 and UDP
 _SIZES = (576, 1280, 1400, 1450, 1500, 2048, 4096, 4200, 8192)
-_REPEATS, _PERIOD_SECONDS, _LINGER_SECONDS = 3, 0.5, 0.5
+_REPEATS, _PERIOD_SECONDS, _LINGER_SECONDS = 3, 0.3, 0.4
 _RECEIVE_BUFFER = 8 << 20
 
 
@@ -34,7 +34,9 @@ class _Listener:
         self._token, self._host = token, host
         self._names = {socket.if_nametoindex(nic.interface): nic.name for nic in nics}
         self.heard: dict[str, dict[tuple[str, str], str]] = defaultdict(dict)  # by own NIC: each sender's subnet
-        self.largest: dict[tuple[str, str, str], int] = defaultdict(int)  # by sender's host and NIC, and own NIC
+        self.sizes: dict[tuple[str, str, str], Counter[int]] = defaultdict(
+            Counter
+        )  # by sender's host, its NIC, own NIC
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
@@ -53,7 +55,7 @@ class _Listener:
     def _take(self, said: tuple[str, str, str, str], size: int, interface: int) -> None:
         host, nic, subnet, target = said
         if target:
-            self.largest[host, nic, target] = max(self.largest[host, nic, target], size)
+            self.sizes[host, nic, target][size] += 1
         elif host != self._host and interface in self._names:
             self.heard[self._names[interface]][host, nic] = subnet
 
@@ -70,9 +72,10 @@ def _sender(nic: Nic) -> socket.socket:
 def exchange(
     token: str, port: int, host: str, nics: list[Any], targets: list[tuple[str, str, str, int]]
 ) -> Iterator[Row]:
-    """Yields one row: for each NIC how many of each subnet it hears, and the largest packets that have arrived.
+    """Yields one row: for each NIC how many of each subnet it hears, and the largest packet of each path.
 
-    A target has the own NIC, the name and address of another host's, and the smaller of their MTUs.
+    That packet comes with whether it has arrived every time. A target has the own NIC, the name and address of
+    another host's, and the smaller of their MTUs.
     """
     own = {nic.name: nic for nic in msgspec.convert(nics, list[Nic])}
     listener = _Listener(token.encode(), port, host, list(own.values()))
@@ -84,17 +87,18 @@ def exchange(
             senders[nic].sendto(data, (address, port))
 
     meet()
-    for _ in range(_REPEATS):
+    for turn in range(2 * _REPEATS):
         early = random.uniform(0, _PERIOD_SECONDS)  # or all hosts would send at once
         listener.listen(early)
-        for nic in own:
+        # The broadcasts come last, since on a large flat network they overflow the receivers' buffers.
+        for nic in own if turn >= _REPEATS else ():
             send(nic, "", "255.255.255.255", 0)
-        for nic, target, address, mtu in targets:
-            for size in (*(each for each in _SIZES if each < mtu), mtu):
+        for nic, target, address, mtu in targets if turn < _REPEATS else ():
+            for size in (mtu, *(each for each in _SIZES if each < mtu)):
                 send(nic, target, address, size)
             listener.listen(0.002)
         listener.listen(_PERIOD_SECONDS - early)
     listener.listen(_LINGER_SECONDS)
     heard = {nic: dict(Counter(senders.values())) for nic, senders in listener.heard.items()}
-    largest = [[*path, size] for path, size in listener.largest.items()]
+    largest = [[*path, max(sizes), sizes[max(sizes)] == _REPEATS] for path, sizes in listener.sizes.items()]
     yield Row("cabling", host, values={"heard": heard, "largest": largest})

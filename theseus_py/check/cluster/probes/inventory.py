@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import fcntl
 import ipaddress
 import socket
@@ -21,9 +22,13 @@ from theseus_py.agent.hardware.judges.symptoms import Part
 from theseus_py.agent.hardware.readers.sysfs import NicReader
 from theseus_py.check.cluster.hosts import Gpu, Nic
 from theseus_py.check.row import Row
+from theseus_py.drop_in import has_driver
 from theseus_py.errors import TheseusError
+from theseus_py.settings import setting
 
 _SIOCGIFADDR, _SIOCGIFMTU = 0x8915, 0x8921
+_STANDBY_SLOWER, _LINK_LOCAL = 4, ("169.254.", "fe80:")
+_NO_DEVICE = 100  # CUDA_ERROR_NO_DEVICE
 _COPY_BYTES, _COPIES = 16 << 20, 3
 
 
@@ -58,21 +63,46 @@ def _copy_rate() -> float:
     return best
 
 
+def _without_standby(found: list[Nic]) -> list[Nic]:
+    """Over TCP, a job keeps far slower and link-local NICs, such as those for management, only for failover."""
+    fastest = max((nic.speed for nic in found), default=0.0)
+
+    def stands_by(nic: Nic) -> bool:
+        return not nic.port and (0 < _STANDBY_SLOWER * nic.speed <= fastest or nic.address.startswith(_LINK_LOCAL))
+
+    return [nic for nic in found if not stands_by(nic)] or found
+
+
 def nics() -> Iterator[Row]:
     """Yields one row: the NICs, their links as the agents would see them, and the rate of a copy in host memory."""
-    described, no_rdma = _core.describe_local_nics()
+    described, no_rdma, has_rdma_devices = _core.describe_local_nics()
     found, devices = [_nic_of(each) for each in described], []
     for nic in found:
         reader = NicReader(Path("/sys"), nic.port or nic.name, nic.address)
         if reader.model and not nic.is_down:  # a veth's speed is made up
             devices.append(Device(Part(nic.name), reader.model, reader.state().link))
             nic.speed = devices[-1].link.speed
-    values = {"nics": found, "no_rdma": no_rdma, "devices": devices, "copy": _copy_rate()}
+    found = found if setting("THESEUS_NICS") else _without_standby(found)
+    devices = [each for each in devices if any(nic.name == each.part.nic for nic in found)]
+    values = {
+        "nics": found,
+        "no_rdma": no_rdma,
+        "has_rdma_devices": has_rdma_devices,
+        "devices": devices,
+        "copy": _copy_rate(),
+    }
     yield Row("inventory", "NICs", values=msgspec.to_builtins(values))
 
 
 def gpus() -> Iterator[Row]:
     """Yields one row: the GPUs, their driver, and the version of the real NCCL."""
+    # The library takes a driver that does not start for a host without GPUs.
+    if (
+        setting("THESEUS_DEVICE") == "auto"
+        and has_driver()
+        and (code := ctypes.CDLL("libcuda.so.1").cuInit(0)) not in (0, _NO_DEVICE)
+    ):
+        raise RuntimeError(f"cuInit has returned CUDA's error {code}; see what nvidia-smi says")
     described = [device.describe(ordinal) for ordinal in range(device.count())]
     found = [Gpu(each.name, each.pci or str(each.ordinal), each.sm, ordinal=each.ordinal) for each in described]
     is_emulated, nccl = any(each.emulated for each in described), ""

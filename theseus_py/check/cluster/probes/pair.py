@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
 from theseus_py import Communicator, _core, empty
+from theseus_py.check.cluster.hosts import WRONG_BITS
 from theseus_py.check.part import meet
 from theseus_py.check.row import LEFT_OUT, Row
 from theseus_py.errors import TheseusError
@@ -60,7 +64,7 @@ def _time_one(pair: Communicator, buffer: Words, sample: int) -> float:
     pair.recv(buffer, peer)
     seconds = time.perf_counter() - start
     if wrong := np.count_nonzero(buffer != _pattern(buffer.size, sample)):
-        raise RuntimeError(f"{wrong} of {buffer.size} words have arrived with other bits")
+        raise RuntimeError(f"{wrong} of {buffer.size} words {WRONG_BITS}")
     return seconds
 
 
@@ -84,8 +88,19 @@ def _has_used_the_nic() -> bool:
         return True
 
 
-def measure() -> Iterator[Row]:
+def _move_near(nic: str) -> None:
+    """From another socket, a fast NIC does not reach its rate. Memory follows the cores, so this comes first."""
+    for kind in ("infiniband", "net"):
+        with contextlib.suppress(OSError, ValueError):
+            mask = int(
+                Path("/sys/class", kind, nic.partition(":")[0], "device/local_cpus").read_text().replace(",", ""), 16
+            )
+            os.sched_setaffinity(0, {core for core in os.sched_getaffinity(0) if mask >> core & 1})
+
+
+def measure(nic: str) -> Iterator[Row]:
     """Yields one row, with the bytes per second that this end has received and the seconds of one hop."""
+    _move_near(nic)
     buffer, rate = empty(_MOST_WORDS, np.uint64), 0.0
     with Communicator.init(*meet(_core.create_fresh_unique_id), host_memory=True) as pair:
         latency = _latency(pair)

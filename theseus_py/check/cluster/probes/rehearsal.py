@@ -35,7 +35,8 @@ class _Call(NamedTuple):
 
 
 class _Job:
-    def __init__(self, communicator: Communicator, nics: int, rate: float) -> None:
+    def __init__(self, communicator: Communicator, nics: int, rate: float, slowed: str) -> None:
+        self._slowed = slowed
         self._communicator, ranks = communicator, communicator.ranks
         count = int(_CALL_SECONDS * nics * rate * ranks / (2 * (ranks - 1))) // 4
         self._send, self._recv = np.arange(count, dtype=np.float32) % 251, np.empty(count, np.float32)
@@ -56,7 +57,8 @@ class _Job:
         if not np.array_equal(self._recv, self._send * self._communicator.ranks):
             raise RuntimeError("an AllReduce has given a wrong sum")
         monitor = self._monitor()
-        agreed = np.array([end - begin, end - start, bool(monitor.get("watched")), bool(monitor.get("slow"))])
+        is_named = any(self._slowed in (nic["nic"], nic["address"]) for nic in monitor.get("slow") or ())
+        agreed = np.array([end - begin, end - start, bool(monitor.get("watched")), is_named])
         self._communicator.all_reduce(agreed, op="max")
         return _Call(float(agreed[0]), float(agreed[1]), bool(agreed[2]), bool(agreed[3]))
 
@@ -76,11 +78,14 @@ def _latest(calls: list[_Call]) -> float:
     return median(call.seconds for call in calls[-_WINDOW:])
 
 
-def rehearse(nics: int, rate: float) -> Iterator[Row]:
-    """The first rank yields one row. THESEUS_NIC_RATE paces each of the `nics` at `rate` bytes per second."""
+def rehearse(nics: int, rate: float, slowed: str) -> Iterator[Row]:
+    """The first rank yields one row. THESEUS_NIC_RATE paces each of the `nics` at `rate` bytes per second.
+
+    `slowed` is the name of the first NIC of SLOWED_RANK.
+    """
     floor = nics / (nics - 1 + FRACTION)
     with Communicator.init(*meet(_core.create_fresh_unique_id), name="rehearsal", host_memory=True) as communicator:
-        job = _Job(communicator, nics, rate)
+        job = _Job(communicator, nics, rate, slowed)
         for calls in job.calls():
             if calls[-_WINDOW].is_watched:
                 break
