@@ -1,7 +1,7 @@
 # The native half of Theseus: libtheseus.so.0, libnccl.so.2, the Python extensions and the C++ tests.
 # `pip install .` drives this file through setup.py; `cmake -S . -B build -G Ninja` builds the same without Python packaging.
 cmake_minimum_required(VERSION 3.24)
-project(theseus VERSION 0.1.0 LANGUAGES CXX)
+project(theseus VERSION 0.2.0 LANGUAGES CXX)
 
 option(THESEUS_TESTS "Build the C++ tests (needs GoogleTest; left out with a message where it is missing)" ON)
 option(THESEUS_BINDINGS "Build the Python extensions (needs pybind11; left out with a message where it is missing)" ON)

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from theseus_py.progress import step as step
     from theseus_py.settings import options as options
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 # The command with which a long-lived communicator starts the host's agent. -P keeps the current folder off the import
 # path, because a job's files could shadow our modules or Python's.

@@ -12,7 +12,7 @@ from theseus_common.files import parse_toml
 
 ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "docs" / "figures.json"
-PAGES = ("docs/performance.md", "README.md")
+PAGES = ("docs/performance.md", "docs/papers.md", "benchmarks/TARGETS.md", "README.md")
 
 
 def chosen(given: argparse.Namespace, runs: list[Run], measured: set[str]) -> list[Run]:
@@ -26,7 +26,8 @@ def chosen(given: argparse.Namespace, runs: list[Run], measured: set[str]) -> li
 
 def update(given: argparse.Namespace) -> int:
     """Each measurement is saved at once, and a run that fails does not stop the others. Raises FigureError."""
-    runs = parse_toml(Path(__file__).with_name("catalog.toml").read_text(), Catalog).run
+    catalog = parse_toml(Path(__file__).with_name("catalog.toml").read_text(), Catalog)
+    runs = catalog.run
     stored = measurements.loads(DATA.read_text()) if DATA.exists() else {}
     data = {run.command: stored[run.command] for run in runs if run.command in stored}
     failures = []
@@ -40,7 +41,8 @@ def update(given: argparse.Namespace) -> int:
     if failures:
         raise FigureError("\n".join(failures))
     before = {name: (ROOT / name).read_text() for name in PAGES}
-    stale = {name: text for name, text in pages.fill(before, pages.parts(runs, data)).items() if text != before[name]}
+    filled = pages.fill(before, pages.parts(runs, data, catalog.claim))
+    stale = {name: text for name, text in filled.items() if text != before[name]}
     for name, text in stale.items():
         if given.check:
             raise FigureError(f"{name} is stale: run python -m benchmarks.figures --missing")

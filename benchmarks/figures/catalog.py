@@ -63,7 +63,17 @@ class Run(Struct, frozen=True, forbid_unknown_fields=True):
         return [figure.of(repeats) for figure in self.figures]
 
 
+class Claim(Struct, frozen=True, forbid_unknown_fields=True):
+    """What a paper reports, beside `ours`. Each {} in that is one of `figures`: a run's command and a pattern."""
+
+    paper: str
+    theirs: str
+    ours: str
+    figures: tuple[tuple[str, str], ...] = ()
+
+
 class Catalog(Struct, frozen=True, forbid_unknown_fields=True):
     """The file."""
 
     run: list[Run]
+    claim: list[Claim]

@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 
-from benchmarks.figures.catalog import FigureError, Run
+from benchmarks.figures.catalog import Claim, Figure, FigureError, Run
 from benchmarks.figures.measurements import Measurement
 from benchmarks.harness import Result
 
@@ -22,13 +22,16 @@ def number(value: float, digits: int = 3) -> str:
 
 
 def shown(result: Result) -> str:
-    """The value and its unit. A miss is bold, and has the digits that tell it from the target."""
+    """The value and its unit. A miss has the digits that tell it from its target."""
     digits = 3
     while not result.met and digits < 6 and result.target is not None and _alike(result.value, result.target, digits):
         digits += 1
-    # A plain ratio needs no unit.
-    text = f"{number(result.value, digits)} {'' if result.unit == 'x' else result.unit}".strip()
-    return text if result.met else f"**{text}**"
+    return _with_unit(number(result.value, digits), result.unit)
+
+
+def _with_unit(text: str, unit: str) -> str:
+    """A plain ratio needs none."""
+    return f"{text} {'' if unit == 'x' else unit}".strip()
 
 
 def _alike(one: float, other: float, digits: int) -> bool:
@@ -52,10 +55,29 @@ def _machines(runs: Sequence[Run], measurements: Mapping[str, Measurement]) -> s
     return f"The machine: {usual}.\n" + "".join(f"{', '.join(commands[each])} ran on {each}.\n" for each in others)
 
 
-def parts(runs: Sequence[Run], measurements: Mapping[str, Measurement]) -> dict[str, str]:
-    """The text of each table, of `headline` and of `machine`. Raises FigureError."""
+def _targets(run: Run, results: Sequence[Result]) -> list[str]:
+    rows: list[str] = []
+    for result in results:
+        if result.target is not None:
+            target = _with_unit(f"{'≥' if result.at_least else '≤'} {number(result.target)}", result.unit)
+            rows.append(_row("" if rows else f"`{run.command}`", result.name, target, "yes" if result.met else "no"))
+    return rows
+
+
+def _claims(claims: Sequence[Claim], measurements: Mapping[str, Measurement]) -> dict[str, str]:
+    rows: dict[str, list[str]] = {}
+    for claim in claims:
+        if unknown := [command for command, _ in claim.figures if command not in measurements]:
+            raise FigureError(f"a claim names `{unknown[0]}`, which is no run of catalog.toml")
+        values = (Figure("", pattern).of(measurements[command].repeats).value for command, pattern in claim.figures)
+        rows.setdefault(claim.paper, []).append(_row(claim.theirs, claim.ours.format(*map(number, values))))
+    return {paper: _table(("the paper reports", "our figures"), its) for paper, its in rows.items()}
+
+
+def parts(runs: Sequence[Run], measurements: Mapping[str, Measurement], claims: Sequence[Claim] = ()) -> dict[str, str]:
+    """The text of each table and paper, and of `headline`, `targets` and `machine`. Raises FigureError."""
     tables: dict[str, list[str]] = {}
-    headlines, details = [], {}
+    headlines, targets, details = [], [], {}
     for run in runs:
         if run.command not in measurements:
             raise FigureError(f"`{run.command}` is not measured: run python -m benchmarks.figures --missing")
@@ -63,9 +85,9 @@ def parts(runs: Sequence[Run], measurements: Mapping[str, Measurement]) -> dict[
         for figure, result in zip(run.figures, results, strict=True):
             command = f"`{run.command}`" if figure is run.figures[0] else ""
             spread = "-".join(dict.fromkeys(map(number, result.spread or ())))
-            target = "" if result.target is None else f"{'≥' if result.at_least else '≤'} {number(result.target)}"
-            tables.setdefault(run.table, []).append(_row(command, figure.label, shown(result), spread, target))
-            headlines += [_row(figure.headline, shown(result).strip("*"))] if figure.headline else []
+            tables.setdefault(run.table, []).append(_row(command, figure.label, shown(result), spread))
+            headlines += [_row(figure.headline, shown(result))] if figure.headline else []
+        targets += _targets(run, results)
         if run.details:
             if not (rows := measurements[run.command].details):
                 raise FigureError(
@@ -73,8 +95,10 @@ def parts(runs: Sequence[Run], measurements: Mapping[str, Measurement]) -> dict[
                 )
             details[run.details] = _table(rows[0], [_row(*row) for row in rows[1:]])
     return {
-        **{name: _table(("command", "figure", "result", "spread", "target"), rows) for name, rows in tables.items()},
+        **{name: _table(("command", "figure", "result", "spread"), rows) for name, rows in tables.items()},
         **details,
+        **_claims(claims, measurements),
+        "targets": _table(("command", "figure", "target", "met"), targets),
         "headline": _table(("figure", "result"), headlines),
         "machine": _machines(runs, measurements),
     }

@@ -166,7 +166,9 @@ def test_every_benchmark_is_described_and_has_a_figure() -> None:
     listing = subprocess.check_output([sys.executable, "-m", "benchmarks", "--list"], cwd=ROOT, text=True)
     names = set(listing.split())
     assert set(re.findall(r"^\| `(\w+)` \|", (ROOT / "benchmarks" / "README.md").read_text(), re.MULTILINE)) == names
-    measured = {span.split()[0] for span in spans(ROOT / "docs" / "performance.md")}
+    measured = {
+        span.split()[0] for page in ("docs/performance.md", "benchmarks/RESULTS.md") for span in spans(ROOT / page)
+    }
     assert names - measured == {"gpu_check"}  # it needs hardware
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.figures import measurements, pages
-from benchmarks.figures.catalog import Figure, FigureError, Run
+from benchmarks.figures.catalog import Claim, Figure, FigureError, Run
 from benchmarks.figures.measurements import Measurement
 from benchmarks.harness import Result
 
@@ -31,17 +31,26 @@ def test_the_pages_show_the_stored_measurements():
 
 def test_a_figure_is_the_median_of_each_repeats_worst_result():
     parts = parts_of(results(0.5, 1.4), results(1.2, 0.7), results(0.9, 0.8))
-    assert "| `steps --many` | step time | **1.2** | 0.9-1.4 | ≤ 1 |\n" in parts["steps"]
+    assert "| `steps --many` | step time | 1.2 | 0.9-1.4 |\n" in parts["steps"]
+    assert parts["targets"].endswith("| `steps --many` | step time | ≤ 1 | no |\n| | speed | ≥ 1.5 GB/s | yes |\n")
     assert parts["headline"].endswith("| a step | 1.2 |\n")
 
 
 def test_a_single_run_shows_the_spread_of_its_rounds():
-    assert parts_of(results(0.5, 0.6))["steps"].endswith("| | speed | 2 GB/s | 1.9-2.2 | ≥ 1.5 |\n")
+    assert parts_of(results(0.5, 0.6))["steps"].endswith("| | speed | 2 GB/s | 1.9-2.2 |\n")
 
 
-@pytest.mark.parametrize(("value", "text"), [(1.0004, "**1.0004**"), (5613.0, "**5,610**"), (math.inf, "**never**")])
+@pytest.mark.parametrize(("value", "text"), [(1.0004, "1.0004"), (5613.0, "5,610"), (math.inf, "never")])
 def test_a_miss_differs_from_its_target(value, text):
     assert pages.shown(Result("time", value, 1.0, "x")) == text
+
+
+def test_a_papers_claim_stands_beside_our_figure():
+    stored = {RUN.command: Measurement("a machine", [results(0.5, 0.6)])}
+    claim = Claim("Paper", "It is fast.", "We take {}.", ((RUN.command, "^time"),))
+    assert pages.parts([RUN], stored, [claim])["Paper"].endswith("| It is fast. | We take 0.6. |\n")
+    with pytest.raises(FigureError, match="no run"):
+        pages.parts([RUN], stored, [Claim("Paper", "", "{}", (("other", "^time"),))])
 
 
 def test_a_miss_cannot_be_left_out():

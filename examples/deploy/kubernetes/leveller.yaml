@@ -30,7 +30,7 @@ spec:
       automountServiceAccountToken: false
       containers:
         - name: controller
-          image: theseus:0.1.0
+          image: theseus:0.2.0
           command: [leveller, controller]
           args: ["--listen=0.0.0.0:7400", --metrics-address=0.0.0.0, --metrics-port=9740]
           env:
@@ -71,7 +71,7 @@ spec:
         - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
       containers:
         - name: agent
-          image: theseus:0.1.0
+          image: theseus:0.2.0
           command: [leveller, agent]
           args: ["--controller=leveller:7400", --host=$(NODE_NAME)]
           env:

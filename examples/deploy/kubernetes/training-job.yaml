@@ -50,7 +50,7 @@ spec:
         fsGroup: 1000
       containers:
         - name: train
-          image: theseus:0.1.0
+          image: theseus:0.2.0
           command: [bash, -c]
           args:
             - |

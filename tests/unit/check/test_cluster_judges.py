@@ -232,6 +232,6 @@ def test_gpus_are_compared_by_model_and_their_links_by_place():
     hosts[1].gpus[0].rates["to_host"] = 25
     hosts[2].gpus[1].rates["arithmetic"] = 70
     assert [finding.text for _, finding in slow_gpus(hosts, usual_rates(hosts))] == [
-        "GPU pci0 of host h1 copies to the host at 50 % of the rate of its peers",
-        "GPU pci1 of host h2 computes at 70 % of the rate of its peers",
+        "GPU pci0 of host h1 copies to the host at 50 % of its peers' rate",
+        "GPU pci1 of host h2 computes at 70 % of its peers' rate",
     ]

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from benchmarks.healing.cluster_check import modelled
 from theseus_py.check.cluster.advice import HOST_MEMORY, VERDICTS, conclude
 from theseus_py.check.cluster.hosts import Gpu, Host
 from theseus_py.check.cluster.page import page_of
@@ -67,3 +68,13 @@ def test_a_file_of_version_1_has_all_that_is_written_today():
 def test_names_stay_text_on_the_page():
     result = msgspec.json.decode(STORED.read_text().replace("host1", "<script>x</script>"), type=Result)
     assert "<script" not in page_of(result) and "&lt;script&gt;" in page_of(result)
+
+
+def test_256_hosts_take_the_same_steps_as_8_and_their_faults_are_found():
+    (few, _, _), (many, result, _) = modelled(8), modelled(256)
+    assert many.steps == few.steps
+    assert (result.error, result.exclude) == ("", ["host1", "host2"])
+    assert [(each.kind, each.nic or each.gpu) for each in result.findings] == [
+        ("nic_slow", "ib1"),
+        ("gpu_slow", "gpu0"),
+    ]

@@ -185,7 +185,7 @@ def test_a_slow_gpu_is_named_and_the_other_host_goes_on(tmp_path: Path) -> None:
     (tmp_path / "0" / "slow0").write_text("2")
     (status, said), _ = check(ranks, "--time-limit", "240", launcher=gpu_machine.on_own_core("RANK"))
     assert [(each["host"], each["kind"]) for each in result()["findings"]] == [("host0", "gpu_slow")], said
-    assert status == 1 and "copies in its memory at" in said and "among 1 rank on 1 host" in said, said
+    assert status == 1 and "of its peers' rate" in said and "among 1 rank on 1 host" in said, said
 
 
 @needs_gpus

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from statistics import median
+from collections.abc import Mapping, Sequence
 
 from theseus_common.units import format_duration, format_size
 from theseus_py.check.cluster.advice import headline
-from theseus_py.check.cluster.hosts import Gpu, Host
+from theseus_py.check.cluster.hosts import Host
+from theseus_py.check.cluster.judges.gpus import Usual, shares_of, usual_rates
 from theseus_py.check.cluster.result import LIBRARIES, Assumption, Result, Timing
 from theseus_py.check.row import BAD, GOOD, Row
 from theseus_py.diagnosis.network import rate_text
@@ -73,34 +73,32 @@ def _findings(result: Result) -> Html:
 
 def _hosts(result: Result) -> Html:
     """Hosts with a fault come first."""
-    faulty = {(each.host, each.nic or each.gpu) for each in result.faults}
-    arithmetic = [gpu.rates["arithmetic"] for host in result.hosts for gpu in host.gpus if "arithmetic" in gpu.rates]
-    faulty_hosts = result.faulty_hosts
-    hosts = sorted(result.hosts, key=lambda host: host.name not in faulty_hosts)
-    rows = [_host(host, faulty, median(arithmetic or [0.0])) for host in hosts]
+    states = {
+        (each.host, each.nic or each.gpu): "was" if each.severity == "note" else "slow"
+        for each in result.findings[::-1]
+    }
+    faulty, usual = result.faulty_hosts, usual_rates(result.hosts)
+    hosts = sorted(result.hosts, key=lambda host: host.name not in faulty)
+    rows = [_host(host, states, usual) for host in hosts]
     style = f"--letters:{min(max(len(host.name) for host in hosts), _LONGEST_NAME)}"
-    legend = "A NIC shows the slower of its two directions" + (
-        ", and a GPU its arithmetic over the median" * bool(arithmetic)
-    )
+    legend = "A NIC shows its slower direction" + (", and a GPU its lowest rate over its peers'" if usual else "")
     shown = [tag("p.legend", f"{legend}."), tag("div.tiles", *rows[:_OPEN_HOSTS], style=style)]
     if rest := rows[_OPEN_HOSTS:]:
         shown.append(tag("details", tag("summary", f"{len(rest):,} more"), tag("div.tiles", *rest, style=style)))
     return join(shown)
 
 
-def _speed_of(gpu: Gpu, usual: float) -> str:
-    return words.percent(gpu.rates["arithmetic"] / usual) if "arithmetic" in gpu.rates else ""
-
-
-def _host(host: Host, faulty: set[tuple[str, str]], usual: float) -> Html:
+def _host(host: Host, states: Mapping[tuple[str, str], str], usual: Usual) -> Html:
     def tile(part: str, name: str, detail: str) -> Html:
-        state = "slow" if (host.name, part) in faulty else "fine" if detail else "was"
+        state = states.get((host.name, part)) or states.get(("", part)) or ("fine" if detail else "was")
         return tag(f"span.tile.{state}", tag("b", name), tag("small", detail or "no rate"), title=part)
 
     tiles = [
-        *(tile(nic.name, nic.name, rate_text(min(nic.sends, nic.receives)) if nic.sends else "") for nic in host.nics),
-        *(tile(gpu.pci, f"GPU {place}", _speed_of(gpu, usual)) for place, gpu in enumerate(host.gpus)),
+        tile(nic.name, nic.name, rate_text(min(nic.sends, nic.receives)) if nic.sends else "") for nic in host.nics
     ]
+    for place, gpu in enumerate(host.gpus):
+        shares = shares_of(gpu, place, usual).values()
+        tiles.append(tile(gpu.pci, f"GPU {place}", words.percent(min(shares)) if shares else ""))
     return tag("div.host", tag("span.name", words.name(host.name, _LONGEST_NAME)), tag("span.nics", *tiles))
 
 

@@ -10,7 +10,7 @@ from theseus_py.agent.hardware.judges.symptoms import percent
 from theseus_py.check.cluster.hosts import Gpu, Host
 from theseus_py.finding import Finding
 
-__all__ = ["Usual", "slow_gpus", "usual_rates"]
+__all__ = ["Usual", "shares_of", "slow_gpus", "usual_rates"]
 
 # What is compared, and the share of its peers' rate below which a GPU is slow. Links also depend on a GPU's socket,
 # and a PCIe link that has lost lanes or a generation is at a half.
@@ -40,21 +40,27 @@ def usual_rates(hosts: Sequence[Host]) -> Usual:
 def slow_gpus(hosts: Sequence[Host], usual: Usual) -> Iterator[tuple[Gpu, Finding]]:
     """Yields each slow GPU. One whose links are all slow is also the farthest peer of the others, which are spared."""
     for host in hosts:
-        shares = [_low_shares(gpu, place, usual) for place, gpu in enumerate(host.gpus)]
-        is_explained = any("peer" in low for low in shares)
-        for gpu, low in zip(host.gpus, shares, strict=True):
+        lows = [
+            {measure: share for measure, share in shares_of(gpu, place, usual).items() if share < _MEASURES[measure][1]}
+            for place, gpu in enumerate(host.gpus)
+        ]
+        is_explained = any("peer" in low for low in lows)
+        for gpu, low in zip(host.gpus, lows, strict=True):
             if is_explained:
                 low.pop("far_peer", None)
             if low:
-                slow = " and ".join(f"{_MEASURES[measure][0]} at {percent(share)}" for measure, share in low.items())
-                text = f"GPU {gpu.pci} of host {host.name} {slow} of the rate of its peers"
-                yield gpu, Finding("gpu_slow", "fault", text, host.name, gpu=gpu.pci)
+                worst = min(low, key=low.__getitem__)
+                text = f"{_MEASURES[worst][0]} at {percent(low[worst])} of its peers' rate"
+                text += f", and is slow by {len(low) - 1} more of its rates" if len(low) > 1 else ""
+                yield (
+                    gpu,
+                    Finding("gpu_slow", "fault", f"GPU {gpu.pci} of host {host.name} {text}", host.name, gpu=gpu.pci),
+                )
 
 
-def _low_shares(gpu: Gpu, place: int, usual: Usual) -> dict[str, float]:
-    low = {}
-    for measure, (_, least) in _MEASURES.items():
-        peers = usual.get((gpu.name, measure, None if measure in ("arithmetic", "memory") else place))
-        if peers and gpu.rates.get(measure, peers) < least * peers:
-            low[measure] = gpu.rates[measure] / peers
-    return low
+def shares_of(gpu: Gpu, place: int, usual: Usual) -> dict[str, float]:
+    """Returns each of its rates that is compared, over that of its peers."""
+    peers = {
+        each: usual.get((gpu.name, each, None if each in ("arithmetic", "memory") else place)) for each in _MEASURES
+    }
+    return {measure: gpu.rates[measure] / rate for measure, rate in peers.items() if rate and measure in gpu.rates}
