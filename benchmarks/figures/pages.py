@@ -60,7 +60,15 @@ def _targets(run: Run, results: Sequence[Result]) -> list[str]:
     for result in results:
         if result.target is not None:
             target = _with_unit(f"{'≥' if result.at_least else '≤'} {number(result.target)}", result.unit)
-            rows.append(_row("" if rows else f"`{run.command}`", result.name, target, "yes" if result.met else "no"))
+            rows.append(
+                _row(
+                    "" if rows else f"`{run.command}`",
+                    result.name,
+                    shown(result),
+                    target,
+                    "yes" if result.met else "no",
+                )
+            )
     return rows
 
 
@@ -69,6 +77,8 @@ def _claims(claims: Sequence[Claim], measurements: Mapping[str, Measurement]) ->
     for claim in claims:
         if unknown := [command for command, _ in claim.figures if command not in measurements]:
             raise FigureError(f"a claim names `{unknown[0]}`, which is no run of catalog.toml")
+        if claim.ours.count("{}") != len(claim.figures):
+            raise FigureError(f"the claim '{claim.ours}' needs one {{}} for each of its figures")
         values = (Figure("", pattern).of(measurements[command].repeats).value for command, pattern in claim.figures)
         rows.setdefault(claim.paper, []).append(_row(claim.theirs, claim.ours.format(*map(number, values))))
     return {paper: _table(("the paper reports", "our figures"), its) for paper, its in rows.items()}
@@ -98,7 +108,7 @@ def parts(runs: Sequence[Run], measurements: Mapping[str, Measurement], claims: 
         **{name: _table(("command", "figure", "result", "spread"), rows) for name, rows in tables.items()},
         **details,
         **_claims(claims, measurements),
-        "targets": _table(("command", "figure", "target", "met"), targets),
+        "targets": _table(("command", "figure", "result", "target", "met"), targets),
         "headline": _table(("figure", "result"), headlines),
         "machine": _machines(runs, measurements),
     }

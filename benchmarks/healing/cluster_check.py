@@ -1,7 +1,7 @@
 """How long `theseus check` takes on many hosts, modelled.
 
-The check's own steps and judges run on made-up outcomes of its parts, with one slow NIC and one slow GPU, so that every
-retest happens. Their CPU time is measured. The time of each part is assumed, for hosts of 8 GPUs and 8 NICs.
+The check's own steps and judges run on made-up outcomes of its parts, with one slow NIC and one slow GPU, which are
+measured again. Their CPU time is measured. The time of each part is assumed, for hosts of 8 GPUs and 8 NICs.
 """
 
 from __future__ import annotations
@@ -86,15 +86,16 @@ def _values(host: int, part: Part, slow_pairs: set[str]) -> list[dict[str, Any]]
         return [{"rates": {measure: rate}, "devices": [], "symptoms": {}} for rate in rates]
     if part.module.endswith("pair") and part.seat:
         return [{"rate": 1e9 if part.seat.group in slow_pairs else 4e10, "latency": 1e-5}]
+    if part.function == "exchange":
+        return [{"heard": {nic["name"]: {nic["subnet"]: 1} for nic in part.arguments["nics"]}, "largest": []}]
     made: dict[str, list[dict[str, Any]]] = {
-        "exchange": [{"heard": {f"ib{nic}": {f"10.{nic}.0.0/16": 1} for nic in range(DEVICES)}, "largest": []}],
         "measure": [{"collective": "all_reduce", "bytes": 1 << 20, "seconds": 1e-3}],
         "rehearse": [{}],
     }
     return made.get(part.function, [])
 
 
-class _Pages:
+class Pages:
     """Draws the page before each step, as the first process does."""
 
     def begins(self, doing: str, so_far: Found) -> None:
@@ -107,7 +108,7 @@ class _Pages:
 def modelled(hosts: int) -> tuple[ModelledControl, Found, float]:
     """Returns the steps and their assumed time, what the check has found, and its own CPU seconds."""
     control, start = ModelledControl(hosts), time.process_time()
-    found = check_cluster(control, 45, _Pages())
+    found = check_cluster(control, 45, Pages())
     return control, found, time.process_time() - start
 
 

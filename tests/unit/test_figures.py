@@ -32,7 +32,9 @@ def test_the_pages_show_the_stored_measurements():
 def test_a_figure_is_the_median_of_each_repeats_worst_result():
     parts = parts_of(results(0.5, 1.4), results(1.2, 0.7), results(0.9, 0.8))
     assert "| `steps --many` | step time | 1.2 | 0.9-1.4 |\n" in parts["steps"]
-    assert parts["targets"].endswith("| `steps --many` | step time | ≤ 1 | no |\n| | speed | ≥ 1.5 GB/s | yes |\n")
+    assert parts["targets"].endswith(
+        "| `steps --many` | step time | 1.2 | ≤ 1 | no |\n| | speed | 2 GB/s | ≥ 1.5 GB/s | yes |\n"
+    )
     assert parts["headline"].endswith("| a step | 1.2 |\n")
 
 

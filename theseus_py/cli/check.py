@@ -45,7 +45,7 @@ def check(
     if not 0 < time_limit < math.inf:
         raise Failure(f"--time-limit is {time_limit:g}: it must be a number of seconds above 0", exit_code=2)
     place = launched(environment())
-    if (place is not None and place.ranks > 1) or output is not None or thorough:
+    if place is not None or output is not None or thorough:
         from theseus_py.cli.check_cluster import check_and_report
 
         check_and_report(place, time_limit, output or Path("theseus-check"), is_thorough=thorough)

@@ -134,8 +134,9 @@ void Study::switch_first(size_t entrant, const std::array<double, 2>& before, do
 
 void Study::replace(size_t entrant, const Variant& variant) {
   Entrant& replaced = summary_.entrants[entrant];
-  if (std::exchange(replaced.variant, variant) != variant && replaced.standing == Standing::Slower)
-    replaced.measured = champion_seconds();
+  if (std::exchange(replaced.variant, variant) == variant) return;
+  if (replaced.standing == Standing::Slower) replaced.measured = champion_seconds();
+  if (entrant == nominee_) nominee_times_ = {};
 }
 
 // Without the champion or the nominee, those that lost to it get another chance.
@@ -365,8 +366,8 @@ void Study::conclude_pair(const Judge::Side& holder, const Judge::Side& challeng
     // Past times may be from before the network has changed, and one request may be disturbed. Neither can condemn.
     judge_ = Judge(needs_all_ranks(summary_.collective));
     held = offered = std::ranges::min(challenger.shortest);
-    if (!avoids_default_ || ratio > 0)
-      return std::exchange(expects_large_gain_, false) ? begin_one_request(challenger) : begin_pair(nominee);
+    const bool one_may_do = std::exchange(expects_large_gain_, false) && offered > 0;
+    if (!avoids_default_ || ratio > 0) return one_may_do ? begin_one_request(challenger) : begin_pair(nominee);
     verdict = Judge::Verdict::Won;
   }
   const bool leads = verdict == Judge::Verdict::Open ? ratio > 0 && ratio < 1 : verdict == Judge::Verdict::Won;

@@ -8,11 +8,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from benchmarks.healing.cluster_check import modelled
+from benchmarks.healing.cluster_check import ModelledControl, Pages, modelled
 from theseus_py.check.cluster.advice import HOST_MEMORY, VERDICTS, conclude
 from theseus_py.check.cluster.hosts import Gpu, Host
 from theseus_py.check.cluster.page import page_of
 from theseus_py.check.cluster.result import LIBRARIES, Result, Timing
+from theseus_py.check.cluster.rounds import matchings
+from theseus_py.check.cluster.steps import check_cluster
 from theseus_py.check.row import BAD, GOOD, LEFT_OUT, Row
 from theseus_py.finding import Finding
 
@@ -78,3 +80,50 @@ def test_256_hosts_take_the_same_steps_as_8_and_their_faults_are_found():
         ("nic_slow", "ib1"),
         ("gpu_slow", "gpu0"),
     ]
+
+
+def checked(spoil):
+    """16 modelled hosts, of which host1 and host2 are slow. `spoil` changes the rows of a host's part."""
+
+    class Spoilt(ModelledControl):
+        def run(self, step, seconds):
+            outcomes = super().run(step, seconds)
+            for (host, part), outcome in zip(step, outcomes, strict=True):
+                spoil(host, part, outcome.rows)
+            return outcomes
+
+    result = check_cluster(Spoilt(16), 45, Pages())
+    assert not result.error
+    return result, {(each.kind, each.host) for each in result.findings if each.host not in ("host1", "host2")}
+
+
+def test_a_nic_whose_partners_have_no_link_gets_another_and_is_not_named():
+    partners = {sum(pair) - 5 for pairs in matchings(16) for pair in pairs if 5 in pair}
+
+    def spoil(host, part, rows):
+        if part.function == "nics" and host in partners:
+            rows[0].values["nics"][3]["is_down"] = True
+
+    result, found = checked(spoil)
+    assert found == {("link_down", f"host{host}") for host in partners - {1, 2}}
+    assert result.hosts[5].nics[3].sends > 0
+
+
+@pytest.mark.parametrize(
+    ("hosts", "failures", "why", "expected"),
+    [
+        ([7], 1, "killed after 90 s", set()),
+        ([7], 2, "killed after 90 s", {("gpu_fails", "host7")}),
+        ([7], 9, "no pinned memory", {("gpu_fails", "host7")}),
+        (range(16), 9, "no pinned memory", {("gpu_fails", "")}),
+    ],
+)
+def test_failed_measurements_of_gpus_name_a_host_only_if_it_is_at_fault(hosts, failures, why, expected):
+    left = dict.fromkeys(hosts, failures)
+
+    def spoil(host, part, rows):
+        if part.function == "alone" and left.get(host):
+            left[host] -= 1
+            rows[:] = [Row("", "", BAD, note=why)]
+
+    assert checked(spoil)[1] == expected

@@ -121,6 +121,12 @@ def test_parts_leave_no_check_out(monkeypatch: pytest.MonkeyPatch) -> None:
     assert several.count("8 GPUs") == len(parts.COLLECTIVES)
 
 
+@pytest.mark.slow
+def test_the_strict_emulator_behaves_as_the_thorough_check_demands() -> None:
+    done = run([CHECK, "--check", "--parts", "behaviour"])
+    assert done.returncode == 0 and "5 ok, 0 failed" in done.stdout, done.stdout + done.stderr
+
+
 def test_gpu_check_prints_and_writes_its_table(tmp_path: Path) -> None:
     """The parts that need no kernels, as the whole script runs them."""
     parts = ["contract: devices", "contract: memory", "contract: ipc", "contract: streams", "contract: graphs"]

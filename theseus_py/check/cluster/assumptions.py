@@ -11,7 +11,7 @@ from theseus_py.check.cluster.result import Assumption
 
 __all__ = ["assumptions_of"]
 
-# The model of detours in docs/performance.md assumes this of a PCIe link, and of a NIC that writes to itself.
+# The model of detours in benchmarks/RESULTS.md assumes this of a PCIe link, and of a NIC that writes to itself.
 _PCIE_RATE = 55e9
 
 

@@ -23,6 +23,7 @@ from theseus_py.report.words import count
 __all__ = ["check_kernels", "check_thoroughly", "measure_gpus"]
 
 _RETESTS = 2
+_GPUS_IN_LIMIT = 4
 _FAILS = "gpu_fails"
 
 
@@ -34,48 +35,55 @@ def _by_process(hosts: Sequence[Host]) -> dict[int, tuple[Host, list[Gpu]]]:
     return found
 
 
+_Place = tuple[int, int]  # a GPU's launched process and ordinal
+
+
+def _place(gpu: Gpu) -> _Place:
+    return gpu.rank, gpu.ordinal
+
+
 class _Measuring:
     def __init__(self, state: State) -> None:
         self._state, self._processes = state, _by_process(state.hosts)
+        self._late: set[_Place] = set()
+        self._failed: set[_Place] = set()
         self.usual: Usual = {}
         self.devices: dict[str, list[Device]] = defaultdict(list)
         self.notes: dict[str, None] = {}
 
-    def _working(self, rank: int) -> list[Gpu]:
-        host, gpus = self._processes[rank]
-        failed = {each.gpu for each in self._state.result.faults if each.kind == _FAILS and each.host == host.name}
-        return [gpu for gpu in gpus if gpu.pci not in failed]
-
-    def measure(self, function: str, first_rate: str, least_gpus: int) -> None:
-        """A GPU is measured again if it seems slow, or if one before it has ended the process."""
-        state, slow, fresh = self._state, set[int](), Usual()
-        for attempt in range(1 + _RETESTS):
+    def measure(self, *, of_links: bool) -> None:
+        """A GPU is measured again if it seems slow, or if the process has ended before its result."""
+        state, slow, fresh = self._state, set[_Place](), Usual()
+        seconds = state.limit * max(1, *(len(gpus) / _GPUS_IN_LIMIT for _, gpus in self._processes.values()))
+        for _ in range(1 + _RETESTS):
             step, due = [], []
-            for rank in self._processes:
-                working = self._working(rank)
-                gpus = [gpu for gpu in working if id(gpu) in slow or first_rate not in gpu.rates]
-                if gpus and len(working) >= least_gpus:
+            for rank, (host, gpus) in self._processes.items():
+                working = [gpu for gpu in gpus if _place(gpu) not in self._failed and (gpu.rates or not of_links)]
+                gpus = [
+                    gpu for gpu in working if _place(gpu) in slow or ("peer" if of_links else "memory") not in gpu.rates
+                ]
+                if gpus and len(working) > of_links:
                     arguments = {"ordinals": [gpu.ordinal for gpu in gpus]}
-                    arguments |= {"peers": [gpu.ordinal for gpu in working]} if least_gpus > 1 else {}
+                    arguments |= {"peers": [gpu.ordinal for gpu in working]} if of_links else {}
+                    function = "links" if of_links else "alone"
                     step.append(
-                        (rank, Part("GPUs", f"{GPU_PARTS}.rates", function, state.limit, arguments, state.on_kernels))
+                        (rank, Part("GPUs", f"{GPU_PARTS}.rates", function, seconds, arguments, state.on_kernels))
                     )
-                    due.append((self._processes[rank][0], gpus))
+                    due.append((host, gpus))
             if not step:
                 return
-            for (host, gpus), outcome in zip(due, state.control.run(step, state.limit), strict=True):
+            for (host, gpus), outcome in zip(due, state.control.run(step, seconds), strict=True):
                 self._take(host, gpus, outcome)
-            if attempt == 0:  # later results can only clear a GPU
-                fresh = {key: rate for key, rate in usual_rates(state.hosts).items() if key not in self.usual}
-                self.usual |= fresh
-            slow = {id(gpu) for gpu, _ in slow_gpus(state.hosts, fresh)}
+            # The first results are the reference, and later ones can only clear a GPU.
+            fresh |= {key: rate for key, rate in usual_rates(state.hosts).items() if key not in self.usual}
+            self.usual |= fresh
+            slow = {_place(gpu) for gpu, _ in slow_gpus(state.hosts, fresh)}
 
     def _take(self, host: Host, gpus: list[Gpu], outcome: Outcome) -> None:
         """The rows come in the order of the GPUs, so a failure is that of the first one without a row."""
         for gpu, row in zip(gpus, outcome.rows, strict=False):
             if row.verdict == BAD:
-                text = f"GPU {gpu.pci} of host {host.name} fails its measurement: {row.note}"
-                self._state.add([Finding(_FAILS, "fault", text, host.name, gpu=gpu.pci)])
+                self._take_failure(host, gpu, row.note)
                 return
             if not gpu.rates:
                 self.devices[host.name] += msgspec.convert(row.values["devices"], list[Device])
@@ -84,12 +92,21 @@ class _Measuring:
             self.notes[row.note] = None
             gpu.rates |= {name: max(rate, gpu.rates.get(name, 0.0)) for name, rate in row.values["rates"].items()}
 
+    def _take_failure(self, host: Host, gpu: Gpu, why: str) -> None:
+        """The time may have gone to a slow start or to other GPUs, so only a second timeout counts."""
+        if why.startswith("killed after") and _place(gpu) not in self._late:
+            self._late.add(_place(gpu))
+            return
+        self._failed.add(_place(gpu))
+        text = f"GPU {gpu.pci} of host {host.name} fails its measurement: {why}"
+        self._state.add([Finding(_FAILS, "fault", text, host.name, gpu=gpu.pci)])
+
 
 def measure_gpus(state: State) -> Iterator[Row]:
     """Links are measured only between GPUs that work alone, so that a broken one does not fail its peers."""
     measuring = _Measuring(state)
-    measuring.measure("alone", "memory", least_gpus=1)
-    measuring.measure("links", "peer", least_gpus=2)
+    measuring.measure(of_links=False)
+    measuring.measure(of_links=True)
     state.add_links(measuring.devices)
     state.add(finding for _, finding in slow_gpus(state.hosts, measuring.usual))
     state.pool(_FAILS)

@@ -136,7 +136,8 @@ def _run_pairs(state: State, pairs: Sequence[_Pair], *, is_loopback: bool = Fals
     return list(zip(outcomes[::2], outcomes[1::2], strict=True))
 
 
-def _measure(state: State, pairs: Sequence[_Pair]) -> Iterator[Transfer]:
+def _measure(state: State, pairs: Sequence[_Pair], unrouted: set[End]) -> Iterator[Transfer]:
+    """Adds to `unrouted` the NICs of the pairs that no subnet or route joins."""
     for (one, other), outcomes in zip(pairs, _run_pairs(state, pairs), strict=True):
         if failures := list(filter(None, map(failure_in, outcomes))):
             failure = next((each for each in failures if each.endswith(WRONG_BITS)), failures[0])
@@ -146,6 +147,37 @@ def _measure(state: State, pairs: Sequence[_Pair]) -> Iterator[Transfer]:
             here, there = (outcome.rows[0].values for outcome in outcomes)
             state.samples["latency"].append(here["latency"])
             yield from (Transfer(one.end, other.end, there["rate"]), Transfer(other.end, one.end, here["rate"]))
+        else:
+            unrouted.update((one.end, other.end))
+
+
+def _run_rounds(state: State, unrouted: set[End]) -> tuple[list[Transfer], int]:
+    """Returns the transfers, and the number of rounds."""
+    rounds = matchings(len(state.hosts))
+    met = {frozenset(pair) for each in rounds for pair in each}
+    pairs = [_pairs(state, each) for each in rounds]
+    transfers = [transfer for each in pairs for transfer in _measure(state, each, unrouted)]
+    known = {End(each.host, each.nic) for each in state.result.faults}
+    working = {End(host.name, nic.name) for host in state.hosts for nic in host.nics if not nic.is_down} - known
+
+    def numbers(names: Collection[str]) -> list[int]:
+        return [number for number, host in enumerate(state.hosts) if host.name in names]
+
+    for _ in range(_RETESTS):
+        rates = NicRates(transfers)
+        # All partners of a NIC may have lacked theirs.
+        suspects = rates.suspects() | (working - {end for end, _ in rates.best})
+        partners = partners_for(
+            numbers({end.host for end in suspects}), len(state.hosts), met, numbers(state.result.faulty_hosts)
+        )
+        met.update(map(frozenset, partners))
+        if again := [pair for pair in _pairs(state, partners) if not suspects.isdisjoint(_ends(pair))]:
+            pairs.append(again)
+            transfers += _measure(state, again, unrouted)
+    if failed := NicRates(transfers).failed_paths():  # one timeout among thousands of pairs proves nothing
+        pairs.append(list({_ends(pair): pair for each in pairs for pair in each if _ends(pair) in failed}.values()))
+        transfers += _measure(state, pairs[-1], unrouted)
+    return transfers, len(pairs)
 
 
 def measure_nics(state: State) -> Iterator[Row]:
@@ -153,22 +185,8 @@ def measure_nics(state: State) -> Iterator[Row]:
     if len(state.hosts) < 2:
         yield left_out("NICs", "it needs two hosts")
         return
-    rounds = matchings(len(state.hosts))
-    met = {frozenset(pair) for each in rounds for pair in each}
-    pairs = [_pairs(state, each) for each in rounds]
-    transfers = [transfer for each in pairs for transfer in _measure(state, each)]
-    for _ in range(_RETESTS):
-        if not (suspects := NicRates(transfers).suspects()):
-            break
-        names = {end.host for end in suspects}
-        numbers = [number for number, host in enumerate(state.hosts) if host.name in names]
-        partners = partners_for(numbers, len(state.hosts), met)
-        met.update(map(frozenset, partners))
-        pairs.append([pair for pair in _pairs(state, partners) if not suspects.isdisjoint(_ends(pair))])
-        transfers += _measure(state, pairs[-1])
-    if failed := NicRates(transfers).failed_paths():  # one timeout among thousands of pairs proves nothing
-        pairs.append(list({_ends(pair): pair for each in pairs for pair in each if _ends(pair) in failed}.values()))
-        transfers += _measure(state, pairs[-1])
+    unrouted: set[End] = set()
+    transfers, rounds = _run_rounds(state, unrouted)
     rates = NicRates(transfers)
     speeds = defaultdict(list)
     for host in state.hosts:
@@ -178,19 +196,19 @@ def measure_nics(state: State) -> Iterator[Row]:
             )
             speeds[nic.name].append(nic.speed)
     state.add(rates.findings({name: median(its) for name, its in speeds.items()}))
-    state.add(_without_route(state.usable_hosts, {end for end, _ in rates.best}))
+    state.add(_without_route(state.hosts, unrouted - {end for end, _ in rates.best}))
     _measure_loopback(state)
-    yield _summary(state, len(pairs))
+    yield _summary(state, rounds)
 
 
-def _without_route(hosts: Sequence[Host], measured: Collection[End]) -> Iterator[Finding]:
+def _without_route(hosts: Sequence[Host], unrouted: Collection[End]) -> Iterator[Finding]:
     """Where most NICs of a name have no partner, they are not meant to have one."""
     rails = defaultdict(list)
     for host in hosts:
         for nic in (each for each in host.nics if not each.is_down):
             rails[nic.name].append(End(host.name, nic.name))
     for ends in rails.values():
-        lone = [end for end in ends if end not in measured]
+        lone = [end for end in ends if end in unrouted]
         for end in lone if 2 * len(lone) < len(ends) else ():
             yield Finding(
                 "no_route", "fault", f"{end} shares no subnet or route with its peers: check its address", *end

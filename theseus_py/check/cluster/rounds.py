@@ -18,15 +18,21 @@ def matchings(hosts: int) -> list[list[tuple[int, int]]]:
     """
     circle = hosts - 1 + hosts % 2  # the last seat stays fixed, and is empty for an odd number
     rounds = []
-    for turn in sorted({0, 1 % circle, (circle + 1) // 2 % circle}) if hosts > 1 else ():
+    for turn in sorted({0, 1 % circle, max(2, circle // 4) % circle}) if hosts > 1 else ():
         pairs = [((turn + step) % circle, (turn - step) % circle) for step in range(1, circle // 2 + 1)]
         rounds.append([*pairs, (turn, circle)] if circle < hosts else pairs)
     return rounds
 
 
-def partners_for(suspects: Sequence[int], hosts: int, met: Collection[frozenset[int]]) -> list[tuple[int, int]]:
-    """Gives each suspect a host that is none, if possible a new one. Where these run out, suspects meet each other."""
-    free, pairs, waiting = sorted(set(range(hosts)) - set(suspects)), [], list(suspects)
+def partners_for(
+    suspects: Sequence[int], hosts: int, met: Collection[frozenset[int]], faulty: Collection[int] = ()
+) -> list[tuple[int, int]]:
+    """Gives each suspect a host that is none, if possible a new one without a fault.
+
+    Where these run out, suspects meet each other.
+    """
+    others = set(range(hosts)) - set(suspects)
+    free, pairs, waiting = sorted(others - set(faulty) or others), [], list(suspects)
     while waiting:
         suspect = waiting.pop(0)
         if choices := free or waiting:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from theseus_py.agent.hardware.judges.cluster import ClusterJudge, Device, Facts
 from theseus_py.check.cluster.control import Control
-from theseus_py.check.cluster.hosts import Host
+from theseus_py.check.cluster.hosts import WRONG_BITS, Host
 from theseus_py.check.cluster.judges.peers import listed
 from theseus_py.check.cluster.result import Result
 from theseus_py.check.row import BAD, LEFT_OUT, Row
@@ -83,6 +83,8 @@ class State:
 
 def failure_in(outcome: Outcome) -> str:
     """A job would go on over TCP where RDMA fails, at a fraction of its speed. To a check, that is a failure."""
+    if outcome.failure.endswith(WRONG_BITS):
+        return outcome.failure
     return next((each for each in outcome.notices if _NO_RDMA_PATH in each), outcome.failure)
 
 

@@ -110,8 +110,9 @@ def aborted() -> None:
 
 
 def prepared_meanwhile() -> None:
-    """While a kernel waits for its peer, memory is allocated, and another kernel is loaded and runs."""
+    """While a kernel waits for its peer, memory is allocated, and another kernel runs."""
     world, data = OurWorld([0, 0]), _ones()
+    kernel = Kernel.load(device.driver(), 0, "number", NUMBER)  # a load may wait for all kernels
     _sum(world, data, world.streams)
     for stream in world.streams:
         stream.synchronize()
@@ -121,11 +122,9 @@ def prepared_meanwhile() -> None:
         driver, stream = device.driver(), device.Stream(0)
         memory = driver.allocate(0, 1 << 20)
         done.append("memory was allocated")
-        kernel = Kernel.load(driver, 0, "number", NUMBER)
-        done.append("a kernel was loaded")
         kernel.launch(1, 1, words(memory), stream.handle)
         stream.synchronize()
-        done.append("it ran")
+        done.append("a kernel ran")
 
     world.communicators[0].all_reduce(data[0], stream=world.streams[0])
     preparing = threading.Thread(target=prepare, daemon=True)
@@ -135,7 +134,7 @@ def prepared_meanwhile() -> None:
     world.communicators[1].all_reduce(data[1], stream=world.streams[1])
     for stream in world.streams:
         stream.synchronize()
-    expect(len(before) == 3, f"of this only {before or 'nothing'} before the peer came")
+    expect(len(before) == 2, f"of this only {before or 'nothing'} before the peer came")
     _expect(data, world.streams, 4)
     world.close()
 

@@ -55,6 +55,7 @@ _FIRST_ROUNDS, _MOST_ROUNDS = 64, 1 << 24
 _OVER_LAUNCH, _SHORTEST_SECONDS, _LONGEST_SECONDS = 20, 0.004, 0.05
 _SAMPLES = 5
 THREADS = 512
+_LATER_SECONDS = 30.0  # after which the agents' reader looks at the memory's errors again
 _READINGS = 12  # a finding of the agents' judge takes up to ten
 
 
@@ -69,9 +70,11 @@ class _Gpu:
         self._source.fill_bytes(1, self._stream)
         self._rounds, self.note = _FIRST_ROUNDS, ""
         try:
-            self._kernels = dict(zip(NAMES, Kernel.load_all(self._driver, ordinal, NAMES, KERNELS), strict=True))
+            self._driver.compiler_identity(ordinal)
         except TheseusError as error:
             self._kernels, self.note = {}, f"only copies are measured: {shorten(error.message)}"
+        else:
+            self._kernels = dict(zip(NAMES, Kernel.load_all(self._driver, ordinal, NAMES, KERNELS), strict=True))
 
     def _best_rate(self, work: Callable[[int], None], amount: int, most: int) -> float:
         """Returns the amount that `work` does in a second. Beyond `most`, it is queued several times."""
@@ -157,10 +160,11 @@ def alone(ordinals: Sequence[int]) -> Iterator[Row]:
     """Yields a row for each of these GPUs in turn. Rates are per second."""
     for ordinal in ordinals:
         gpu, nvml = _Gpu(ordinal), Gpus(LIBRARY)
-        rates = gpu.alone()
         nvml.watch(device.describe(ordinal).pci.lower())
+        nvml.read(0.0, Job())
+        rates = gpu.alone()
         gpu.under_load(partial(nvml.read, 0.0, Job()))
-        symptoms, facts = nvml.read(0.0, Job())
+        symptoms, facts = nvml.read(_LATER_SECONDS, Job())
         nvml.close()
         values = {"rates": rates, "symptoms": next(iter(symptoms.values()), {}), "devices": facts.devices}
         yield Row("GPUs", str(ordinal), note=gpu.note, values=msgspec.to_builtins(values))
