@@ -230,7 +230,7 @@ Status ContextLog::Impl::check(const ScheduleDefinition& record) {
 
 Status ContextLog::Impl::check(const ScheduleRemoval& record) {
   if (entry(record.name) != nullptr) return {};
-  return Status::argument("schedule " + record.name + " is unknown or was removed already");
+  return Status::argument("schedule " + record.name + " is unknown or was removed already; see `theseus sched list`");
 }
 
 void ContextLog::Impl::apply(const AttributeDefinition& record) {

@@ -281,7 +281,7 @@ class Agent:
             try:
                 channel = await connect(*self._options.controller, self._secret)
             except (OSError, Refused) as error:
-                _log.info("no controller: %s", error)
+                _log.info("no controller yet, so the agent tries again: %s", error)
                 await asyncio.sleep(self._retry)
                 self._retry = min(_LONGEST_RETRY, 2 * self._retry)
                 continue

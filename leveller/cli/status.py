@@ -33,6 +33,8 @@ def status(
     elif not watch:
         out.print(jobs_table(found))
         out.print(hosts_table(found))
+        if not found["hosts"]:
+            say("No agent has connected yet: start `leveller agent` on each host.")
         for job in found["jobs"]:
             if job.get("problem"):
                 say(f"{job['job']} has no rate: {job['problem']}")

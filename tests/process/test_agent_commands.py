@@ -21,6 +21,7 @@ from theseus_py.agent.peers.channel import Address
 from theseus_py.cli import app
 from theseus_py.cli.attr import parse_element, value_of
 from theseus_py.cli.console import Failure
+from theseus_py.cli.status import show_schedules
 from theseus_py.errors import InvalidArgument, InvalidUsage, TheseusError
 
 Make = Callable[[int], Cluster]
@@ -200,3 +201,13 @@ def test_elements_and_values_as_people_write_them() -> None:
         parse_element(0, "fast")
     assert value_of([0.25]) == "0.25"
     assert "88 more" in value_of([1.0] * 100)
+
+
+def test_the_healers_schedules_are_counted_and_listed_only_on_request(capsys: pytest.CaptureFixture[str]) -> None:
+    blank = {"id": 1, "collective": "AllReduce", "algorithm": "ring", "usable": "", "score": "", "replaces": ""}
+    schedules = [{**blank, "name": name, "removed": False} for name in ("heal.1.a", "mine", "heal.1.b")]
+    show_schedules(schedules, with_healing=False)
+    shown = capsys.readouterr().out
+    assert "mine" in shown and "heal.1" not in shown and "for healing: 2" in shown
+    show_schedules(schedules, with_healing=True)
+    assert capsys.readouterr().out.count("heal.1") == 2

@@ -43,6 +43,10 @@ _ANSWER_SECONDS = 15.0
 _RESULT_SECONDS = 45.0  # an append may wait for the job's start and for a plan's verification
 _HELLO_SECONDS = 5.0
 _QUICK_HELLO_SECONDS = 0.5
+WHERE_AGENTS_RUN = (
+    "Run this on a host of the job; on a testbed, that is through `theseus testbed exec`. A PyTorch job on gloo has "
+    "agents only under `theseus run --replace-gloo`."
+)
 
 
 class AgentConnection:
@@ -267,5 +271,5 @@ def _why_no_agent(job: str, other_jobs: str) -> str:
             return f"job '{absence.job}' has no agent on host {absence.host}: {absence.reason}"
     if not job and not os.access("/proc/net/unix", os.R_OK):
         return "without /proc, agents cannot be listed: pass --job with the job's THESEUS_JOB_ID"
-    seen = f"; there are agents of: {other_jobs}" if other_jobs else ""
+    seen = f"; there are agents of: {other_jobs}" if other_jobs else f". {WHERE_AGENTS_RUN}"
     return f"no agent of job '{job}' runs here{seen}" if job else f"no agent runs here{seen}"

@@ -49,7 +49,9 @@ def add(  # lizard forgives: its parameters are the command's options
         str, typer.Option("--collective", help="Collective of a built-in algorithm: AllReduce, AllGather, ...")
     ] = "",
     root: Annotated[int, typer.Option("--root", help="Root of a built-in algorithm (-1: any).")] = -1,
-    ranks: Annotated[int | None, typer.Option("--ranks", help="Number of ranks, for a ResCCLang program.")] = None,
+    ranks: Annotated[
+        int | None, typer.Option("--ranks", help="Number of ranks, for a ResCCLang program (default: 4).")
+    ] = None,
     hosts: Annotated[int, typer.Option("--hosts", help="Number of hosts.")] = 1,
     rails: Annotated[int, typer.Option("--rails", help="Network rails per host.")] = 1,
     job: JobOption = "",
@@ -73,6 +75,8 @@ def add(  # lizard forgives: its parameters are the command's options
     else:
         loaded, _ = load_source(source, ranks, (hosts, rails), collective or None, "hpds")
         plan = loaded.plan
+        if ranks is None and source.partition(":")[0].endswith(".py"):
+            say(f"{source} is compiled for {plan.ranks} ranks; --ranks and --hosts give another shape")
         if collective and _collective_name(collective) != plan.collective:
             raise ValueError(f"{source} is a schedule for {plan.collective}, not for {_collective_name(collective)}")
         if file_sizes and loaded.size_policy:
@@ -115,12 +119,17 @@ def remove(
         say(f"schedule '{name}' is removed from job '{agent.job}'{await_effect(agent) if wait else ''}")
 
 
-def list_(job: JobOption = "") -> None:
+def list_(
+    job: JobOption = "",
+    with_healing: Annotated[
+        bool, typer.Option("--all", help="Also list the schedules that the agents publish for healing.")
+    ] = False,
+) -> None:
     """List the schedules of a running job."""
     from theseus_py.cli.status import show_schedules
 
     with agent_of(job) as agent:
-        show_schedules(agent.status()["schedules"])
+        show_schedules(agent.status()["schedules"], with_healing=with_healing)
 
 
 def is_built_in(source: str) -> bool:

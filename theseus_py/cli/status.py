@@ -23,6 +23,8 @@ _EVENTS = 3
 _NOTES = 2
 _SCHEDULES = 3
 
+_HEALING = "heal."
+
 
 def register(app: typer.Typer) -> None:
     """Adds the command."""
@@ -39,7 +41,7 @@ def status(
     ] = False,
 ) -> None:
     """Show the jobs of this host, and first what is wrong with them."""
-    from theseus_py.agent.client import find
+    from theseus_py.agent.client import WHERE_AGENTS_RUN, find
     from theseus_py.agent.ipc.absence import find_absences
     from theseus_py.diagnosis.evidence import host_label
     from theseus_py.errors import TheseusError
@@ -74,7 +76,8 @@ def status(
             _show_trouble("no healing:", absence.reason)
         seen.add(absence.job)
     if not seen:
-        raise Failure(f"no agent of job '{job}' runs here" if job else "no agent runs here: no job has started one")
+        none = f"no agent of job '{job}' runs here" if job else "no agent runs here"
+        raise Failure(f"{none}. {WHERE_AGENTS_RUN}")
 
 
 def show(found: dict[str, Any], *, with_log: bool, everything: bool = False) -> None:
@@ -129,7 +132,7 @@ def _show_tables(found: dict[str, Any], with_log: bool) -> None:
     if found["members"]:
         out.print(_members_of(found))
     if found["schedules"]:
-        out.print(schedules_of(found["schedules"]))
+        _show_table_of(found["schedules"], with_healing=False)
     if found["attributes"]:
         out.print(attr.table_of(found["attributes"]))
 
@@ -139,9 +142,23 @@ def _show_trouble(label: str, text: str) -> None:
         say(trouble_line(label, text))
 
 
-def show_schedules(schedules: list[dict[str, Any]]) -> None:
+def _show_table_of(schedules: list[dict[str, Any]], *, with_healing: bool) -> None:
+    """One fault adds a dozen schedules, which would bury the user's."""
+    healing = (
+        []
+        if with_healing
+        else [each for each in schedules if each["name"].startswith(_HEALING) and not each["removed"]]
+    )
+    out.print(schedules_of([each for each in schedules if each not in healing]))
+    if healing:
+        say(
+            f"Schedules that the agents have published for healing: {len(healing)}. `theseus sched list --all` shows them."
+        )
+
+
+def show_schedules(schedules: list[dict[str, Any]], *, with_healing: bool) -> None:
     """Prints schedules, and why some cannot run."""
-    out.print(schedules_of(schedules))
+    _show_table_of(schedules, with_healing=with_healing)
     for each in schedules:
         _show_trouble(f"schedule '{each['name']}' cannot run:", each.get("problem", ""))
 
@@ -159,7 +176,7 @@ def summary_of(found: dict[str, Any]) -> str:
     log = f"log {found['log_id']:016x} at {found['position']}" if found["log_id"] else "no log yet"
     behind = found["position"] - found["readable"]
     lag = f" ({behind} not readable yet)" if behind else ""
-    return f"{agreement}; {log}{lag}; {len(found['ranks'])} rank processes; agent {found['pid']}"
+    return f"{agreement}; {log}{lag}; ranks on this host: {len(found['ranks'])}; pid {found['pid']}"
 
 
 def _members_of(found: dict[str, Any]) -> Table:

@@ -105,18 +105,22 @@ def execute(
 
 
 def cap(
-    host: Annotated[int, typer.Argument(help="The host's number, from 0.")],
+    host: Annotated[str, typer.Argument(help="The host: 1 or host1.")],
     nic: Annotated[str, typer.Argument(help="The NIC: 2 or eth2.")],
     fraction: Annotated[float, typer.Argument(help="Fraction of the NIC's rate, from 0 to 1.")],
     direction: Annotated[str, typer.Option("--direction", help="both, out (of the host) or in.")] = "both",
     name: Name = "default",
 ) -> None:
     """Limit a NIC's rate, also while jobs run: 1 restores it, 0 stops it."""
-    number = nic.removeprefix("eth")
-    if not number.isdigit():
-        raise ValueError(f"invalid NIC '{nic}': expected e.g. 2 or eth2")
+    numbers = _number_of("host", host, "host"), _number_of("NIC", nic, "eth")
     with _attach(name) as bed:
-        bed.cap(host, int(number), fraction, direction)
+        bed.cap(*numbers, fraction, direction)
+
+
+def _number_of(what: str, text: str, prefix: str) -> int:
+    if not (number := text.removeprefix(prefix)).isdecimal():
+        raise ValueError(f"invalid {what} '{text}': expected e.g. 2 or {prefix}2")
+    return int(number)
 
 
 def status(name: Name = "default") -> None:

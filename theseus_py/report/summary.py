@@ -264,6 +264,8 @@ class Summary:
         if saving.stalls:
             return f"over {figure}", "without healing, the job would be stuck on a dead NIC"
         lacking = f"; without {words.count(saving.unknown, 'unmeasured fault')}" if saving.unknown else ""
+        if least == figure:
+            return f"about {figure}", f"even if computation hides all traffic{lacking}"
         return f"about {figure}", f"{least} if computation hides all traffic{lacking}"
 
     def notes(self) -> list[str]:

@@ -139,7 +139,7 @@ class DaemonClient:
     def _next(self) -> None:
         received = wire.receive(self._connection)
         if received is None:
-            raise TestbedError("the testbed's daemon is gone, and with it everything that ran there")
+            raise TestbedError("the testbed was taken down or its daemon is gone, which has ended all that ran there")
         self._note(received[0])
 
     def _note(self, message: wire.Message) -> None:

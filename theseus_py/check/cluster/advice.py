@@ -34,13 +34,13 @@ def _way_to_run(result: Result) -> tuple[str | None, str]:
     if verdict(HOST_MEMORY) != GOOD and verdict("nccl") != GOOD:
         return None, "No job has passed on these hosts. Repair what is listed, and check again."
     if not any(host.gpus for host in result.hosts):
-        return "--replace-gloo", "No GPU is visible. With that option, PyTorch jobs on CPUs use Theseus."
+        return "--replace-gloo", "No GPU is visible. With --replace-gloo, PyTorch jobs on CPUs use Theseus."
     if verdict("plugin") == GOOD:
         return "", _of_default(result, may_tune=verdict("kernels") == verdict(VERDICTS) == GOOD)
     if verdict("nccl") == GOOD:
         return (
             "--watch",
-            "NCCL has passed alone, but not under Theseus. That option leaves the job to NCCL, and only watches it.",
+            "NCCL has passed alone, but not under Theseus. With --watch, Theseus leaves the job to NCCL.",
         )
     if verdict("kernels") == GOOD and BAD not in (verdict("nccl"), verdict("plugin")):
         return "", "No real NCCL was found, so the job would run on Theseus's kernels."

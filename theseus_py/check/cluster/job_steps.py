@@ -124,18 +124,19 @@ def rehearse_healing(state: State) -> Iterator[Row]:
     if not all(state.control.gather(agent not in ("", "off") and setting("THESEUS_HEALING") != "off", bool)):
         yield left_out("healing", "THESEUS_AGENT or THESEUS_HEALING is off")
         return
+    slowed = nics[hosts[SLOWED_RANK].name][0]
     rate = int(min(_HIGHEST_PACE, *(min(nic.sends, nic.receives) / 2 for host in hosts for nic in nics[host.name])))
     settings = {"THESEUS_DEVICE": "host", "THESEUS_AGENT": agent, "THESEUS_ADAPT": "on", "THESEUS_NIC_RATE": str(rate)}
     seconds, arguments = (
         max(state.limit, _REHEARSAL_SECONDS),
-        {"nics": rails, "rate": rate, "slowed": nics[hosts[SLOWED_RANK].name][0].name},
+        {"nics": rails, "rate": rate, "slowed": [slowed.name, slowed.address]},
     )
     step = []
     for rank, host in enumerate(hosts):
         own, seat = settings | selecting(nics[host.name]), Seat("", rank, len(hosts))
         step.append((host.ranks[0], Part("healing", f"{PROBES}.rehearsal", "rehearse", seconds, arguments, own, seat)))
     outcomes = state.control.run(step, seconds)
-    failure = state.failure_of("healing", "a paced NIC", [rank for rank, _ in step], outcomes)
+    failure = state.failure_of("healing", "AllReduce with a NIC paced to a tenth", [rank for rank, _ in step], outcomes)
     yield (
         outcomes[0].rows[0]
         if failure is None

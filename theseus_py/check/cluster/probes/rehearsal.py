@@ -35,7 +35,7 @@ class _Call(NamedTuple):
 
 
 class _Job:
-    def __init__(self, communicator: Communicator, nics: int, rate: float, slowed: str) -> None:
+    def __init__(self, communicator: Communicator, nics: int, rate: float, slowed: list[str]) -> None:
         self._slowed = slowed
         self._communicator, ranks = communicator, communicator.ranks
         count = int(_CALL_SECONDS * nics * rate * ranks / (2 * (ranks - 1))) // 4
@@ -57,7 +57,7 @@ class _Job:
         if not np.array_equal(self._recv, self._send * self._communicator.ranks):
             raise RuntimeError("an AllReduce has given a wrong sum")
         monitor = self._monitor()
-        is_named = any(self._slowed in (nic["nic"], nic["address"]) for nic in monitor.get("slow") or ())
+        is_named = any(nic["nic"] in self._slowed for nic in monitor.get("slow") or ())
         agreed = np.array([end - begin, end - start, bool(monitor.get("watched")), is_named])
         self._communicator.all_reduce(agreed, op="max")
         return _Call(float(agreed[0]), float(agreed[1]), bool(agreed[2]), bool(agreed[3]))
@@ -78,10 +78,10 @@ def _latest(calls: list[_Call]) -> float:
     return median(call.seconds for call in calls[-_WINDOW:])
 
 
-def rehearse(nics: int, rate: float, slowed: str) -> Iterator[Row]:
+def rehearse(nics: int, rate: float, slowed: list[str]) -> Iterator[Row]:
     """The first rank yields one row. THESEUS_NIC_RATE paces each of the `nics` at `rate` bytes per second.
 
-    `slowed` is the name of the first NIC of SLOWED_RANK.
+    `slowed` has the name and the address of the first NIC of SLOWED_RANK, since the agents may know it by either.
     """
     floor = nics / (nics - 1 + FRACTION)
     with Communicator.init(*meet(_core.create_fresh_unique_id), name="rehearsal", host_memory=True) as communicator:
@@ -104,7 +104,7 @@ def rehearse(nics: int, rate: float, slowed: str) -> Iterator[Row]:
 
 def _row(healthy: float, slowdown: float, floor: float, named: float | None) -> Row:
     measured = f"{slowdown:.2f} times the healthy time" + (f"; found after {format_duration(named)}" if named else "")
-    note = "" if named else "the agents have not found the NIC; `theseus status` in a job says whether they run"
+    note = "" if named else "the agents have not named the NIC; if they cannot run, a job under `theseus run` says why"
     if slowdown >= _HEALED_OVER_FLOOR * floor:
         note = "the traffic has not left the NIC"
     against = f"at best {floor:.2f}, and {1 / FRACTION:g} without healing"
