@@ -151,9 +151,7 @@ def _show_table_of(schedules: list[dict[str, Any]], *, with_healing: bool) -> No
     )
     out.print(schedules_of([each for each in schedules if each not in healing]))
     if healing:
-        say(
-            f"Schedules that the agents have published for healing: {len(healing)}. `theseus sched list --all` shows them."
-        )
+        say(f"Schedules published for healing: {len(healing)}. `theseus sched list --all` shows them.")
 
 
 def show_schedules(schedules: list[dict[str, Any]], *, with_healing: bool) -> None:

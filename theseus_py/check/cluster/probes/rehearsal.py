@@ -103,11 +103,14 @@ def rehearse(nics: int, rate: float, slowed: list[str]) -> Iterator[Row]:
 
 
 def _row(healthy: float, slowdown: float, floor: float, named: float | None) -> Row:
-    measured = f"{slowdown:.2f} times the healthy time" + (f"; found after {format_duration(named)}" if named else "")
+    measured = f"{format_duration(slowdown * healthy)} a call, after {format_duration(healthy)} when healthy" + (
+        f"; found after {format_duration(named)}" if named else ""
+    )
     note = "" if named else "the agents have not named the NIC; if they cannot run, a job under `theseus run` says why"
     if slowdown >= _HEALED_OVER_FLOOR * floor:
         note = "the traffic has not left the NIC"
-    against = f"at best {floor:.2f}, and {1 / FRACTION:g} without healing"
+    allowed, unhealed = (format_duration(factor * _CALL_SECONDS) for factor in (floor, 1 / FRACTION))
+    against = f"the NICs allow about {allowed}, and {unhealed} without healing"
     values = {"healthy_seconds": healthy, "slowdown": slowdown, "floor": floor, "found_after": named}
     return Row(
         "healing", "AllReduce with a NIC paced to a tenth", BAD if note else GOOD, measured, against, note, values
