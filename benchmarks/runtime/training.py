@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from statistics import median
 
@@ -88,20 +89,32 @@ def against_gloo(rounds: int) -> Iterator[Result]:
 
 
 def against_build(folder: Path, launches: int, rounds: int) -> Iterator[Result]:
-    """Two builds cannot share a process, so their jobs take turns. Raises CalledProcessError and NotBuilt.
+    """Two builds cannot share a process, so a job of each runs, and they take their steps in turns.
 
-    Each job's steps count relative to its own on gloo, which takes out the machine's drift between two jobs.
+    Raises CalledProcessError and NotBuilt.
     """
     builds = [{}, ours.packages_of(folder)]
     for hosts, where in PLACES.items():
-        steps: dict[str, tuple[list[float], list[float]]] = {}
+        ratios: dict[str, list[float]] = {}
         for launch in range(launches):
-            for build in (0, 1) if launch % 2 else (1, 0):
-                for wrapper, times in measure(hosts, rounds, builds[build]).items():
-                    steps.setdefault(wrapper, ([], []))[build].append(median(over_gloo(times, "theseus")))
-        for wrapper, (own, other) in steps.items():
-            ratios = [first / second for first, second in zip(own, other, strict=True)]
-            yield Result.of_rounds(f"{wrapper} on {where}: our step over the other's", ratios, OTHER_TARGET, "x")
+            own, other = _in_turns(hosts, rounds, builds, first=launch % 2)
+            for wrapper in own:
+                steps = zip(own[wrapper]["theseus"]["step"], other[wrapper]["theseus"]["step"], strict=True)
+                ratios.setdefault(wrapper, []).append(median(mine / theirs for mine, theirs in steps))
+        for wrapper, found in ratios.items():
+            yield Result.of_rounds(f"{wrapper} on {where}: our step over the other's", found, OTHER_TARGET, "x")
+
+
+def _in_turns(hosts: int, rounds: int, builds: list[dict[str, str]], first: int) -> list[dict[str, Times]]:
+    with tempfile.TemporaryDirectory() as pipes, ThreadPoolExecutor(2) as pool:
+        for name in ("0-0", "0-1", "1-0", "1-1"):
+            os.mkfifo(Path(pipes, name))
+        turns = ({"THESEUS_BENCH_PIPES": pipes, "THESEUS_BENCH_TURN": str(job ^ first)} for job in (0, 1))
+        jobs = [pool.submit(measure, hosts, rounds, build | turn) for build, turn in zip(builds, turns, strict=True)]
+        while wait(jobs, timeout=1).not_done:
+            for pipe in Path(pipes).iterdir() if any(job.done() and job.exception() for job in jobs) else ():
+                os.close(os.open(pipe, os.O_RDWR))  # the other job may wait for the failed one to open it
+        return [job.result() for job in jobs]
 
 
 def main() -> int:
@@ -111,7 +124,7 @@ def main() -> int:
     given = made.parse_args()
     machine = describe()
     print(in_words(machine), flush=True)
-    launches, rounds = (1, 3) if given.quick else (5, 16)
+    launches, rounds = (1, 3) if given.quick else (6, 16)
     try:
         results = list(against_build(given.other, launches, rounds) if given.other else against_gloo(rounds))
     except subprocess.CalledProcessError as error:

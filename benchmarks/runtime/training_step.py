@@ -7,6 +7,7 @@ import os
 import sys
 import time
 from pathlib import Path
+from typing import BinaryIO
 
 import torch
 import torch.distributed as dist
@@ -73,13 +74,43 @@ def compare(wrapper: str, groups: dict[str, dist.ProcessGroup], rounds: int) -> 
     return times
 
 
+def in_turns(wrapper: str, rounds: int, own: BinaryIO, other: BinaryIO) -> dict[str, dict[str, list[float]]]:
+    """Takes each step after the same rank of another job has taken one. The two pass a byte through named pipes."""
+    os.environ["DDP_DISABLE_COMM_MEM"] = "0" if wrapper == "DDP with shared buckets" else "1"
+    training, data = None, torch.Generator().manual_seed(dist.get_rank())
+    seconds = []
+    for _ in range(WARM_UP_ROUNDS + rounds):
+        if not own.read(1):
+            sys.exit("the other build's job has ended")
+        training = training or Training(wrapper, dist.new_group(backend="theseus"))
+        seconds.append(training.step(torch.randn(TOKENS, 1, WIDTH, generator=data))["step"])
+        other.write(b".")
+    return {"theseus": {"step": seconds[WARM_UP_ROUNDS:]}}
+
+
+def take_turns(pipes: Path, job: int, rounds: int, wrappers: list[str]) -> dict[str, dict[str, dict[str, list[float]]]]:
+    """Job 0 begins. Both open the pipes in the same order, since each end waits for the other."""
+    paths = [pipes / f"{number}-{dist.get_rank()}" for number in (0, 1)]
+    with paths[0].open("wb" if job else "rb", 0) as first, paths[1].open("rb" if job else "wb", 0) as second:
+        own, other = (second, first) if job else (first, second)
+        if job:
+            other.write(b".")
+        times = {wrapper: in_turns(wrapper, rounds, own, other) for wrapper in wrappers}
+        if not job:
+            own.read(1)  # or this job's exit would disturb the other's last step
+    return times
+
+
 def main() -> None:
     """Rank 0 writes the times, and the size of the gradients."""
     folder, rank = Path(sys.argv[1]), int(os.environ.get("THESEUS_BENCH_RANK") or os.environ["RANK"])
     torch.set_num_threads(1)
     dist.init_process_group("theseus", init_method=f"file://{folder / 'store'}", rank=rank, world_size=2)
-    groups = {name: dist.new_group(backend=name) for name in BACKENDS}
-    times = {wrapper: compare(wrapper, groups, int(sys.argv[2])) for wrapper in sys.argv[3:]}
+    if job := os.environ.get("THESEUS_BENCH_TURN"):
+        times = take_turns(Path(os.environ["THESEUS_BENCH_PIPES"]), int(job), int(sys.argv[2]), sys.argv[3:])
+    else:
+        groups = {name: dist.new_group(backend=name) for name in BACKENDS}
+        times = {wrapper: compare(wrapper, groups, int(sys.argv[2])) for wrapper in sys.argv[3:]}
     if rank == 0:
         (folder / "times.json").write_text(json.dumps(times))
         (folder / "bytes").write_text(str(sum(each.nbytes for each in new_model().parameters())))
