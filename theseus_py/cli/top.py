@@ -88,7 +88,9 @@ def picture(status: dict[str, Any], rates: Rates) -> Group:
         (f"job {status['job']}", "bold"),
         f" on host {host_name(status, status['host'])}, log at {status['position']}, ",
         "quorum" if status["has_quorum"] else ("no quorum", "bold red"),
-        f"; healing map {monitor.get('map')}" if monitor.get("map") else "; nothing to heal, so normal schedules run",
+        f"; healing map {monitor.get('map')}"
+        if monitor.get("map")
+        else "; no healing plan is published, so normal schedules run",
     )
     parts: list[Any] = [head]
     parts += trouble_lines(status) + note_lines(status, 3)

@@ -97,6 +97,14 @@ def checked(spoil):
     return result, {(each.kind, each.host) for each in result.findings if each.host not in ("host1", "host2")}
 
 
+def test_a_host_whose_gpus_run_out_of_time_in_every_attempt_does_not_pass():
+    def spoil(host, part, rows):
+        if part.function == "alone" and host == 7:
+            rows[1:] = [Row("", "", BAD, note="killed after 90 s")]
+
+    assert checked(spoil)[1] == {("gpu_fails", "host7")}
+
+
 def test_a_nic_whose_partners_have_no_link_gets_another_and_is_not_named():
     partners = {sum(pair) - 5 for pairs in matchings(16) for pair in pairs if 5 in pair}
 

@@ -55,7 +55,7 @@ class _Measuring:
         """A GPU is measured again if it seems slow, or if the process has ended before its result."""
         state, slow, fresh = self._state, set[_Place](), Usual()
         seconds = state.limit * max(1, *(len(gpus) / _GPUS_IN_LIMIT for _, gpus in self._processes.values()))
-        for _ in range(1 + _RETESTS):
+        for attempt in range(1 + _RETESTS):
             step, due = [], []
             for rank, (host, gpus) in self._processes.items():
                 working = [gpu for gpu in gpus if _place(gpu) not in self._failed and (gpu.rates or not of_links)]
@@ -73,17 +73,17 @@ class _Measuring:
             if not step:
                 return
             for (host, gpus), outcome in zip(due, state.control.run(step, seconds), strict=True):
-                self._take(host, gpus, outcome)
+                self._take(host, gpus, outcome, is_last=attempt == _RETESTS)
             # The first results are the reference, and later ones can only clear a GPU.
             fresh |= {key: rate for key, rate in usual_rates(state.hosts).items() if key not in self.usual}
             self.usual |= fresh
             slow = {_place(gpu) for gpu, _ in slow_gpus(state.hosts, fresh)}
 
-    def _take(self, host: Host, gpus: list[Gpu], outcome: Outcome) -> None:
+    def _take(self, host: Host, gpus: list[Gpu], outcome: Outcome, *, is_last: bool) -> None:
         """The rows come in the order of the GPUs, so a failure is that of the first one without a row."""
         for gpu, row in zip(gpus, outcome.rows, strict=False):
             if row.verdict == BAD:
-                self._take_failure(host, gpu, row.note)
+                self._take_failure(host, gpu, row.note, is_last=is_last)
                 return
             if not gpu.rates:
                 self.devices[host.name] += msgspec.convert(row.values["devices"], list[Device])
@@ -92,9 +92,9 @@ class _Measuring:
             self.notes[row.note] = None
             gpu.rates |= {name: max(rate, gpu.rates.get(name, 0.0)) for name, rate in row.values["rates"].items()}
 
-    def _take_failure(self, host: Host, gpu: Gpu, why: str) -> None:
-        """The time may have gone to a slow start or to other GPUs, so only a second timeout counts."""
-        if why.startswith("killed after") and _place(gpu) not in self._late:
+    def _take_failure(self, host: Host, gpu: Gpu, why: str, *, is_last: bool) -> None:
+        """The time may have gone to a slow start or to other GPUs, so a first timeout only gets another try."""
+        if why.startswith("killed after") and _place(gpu) not in self._late and not is_last:
             self._late.add(_place(gpu))
             return
         self._failed.add(_place(gpu))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from statistics import median
 from typing import NamedTuple
@@ -165,8 +165,10 @@ def _run_rounds(state: State, unrouted: set[End]) -> tuple[list[Transfer], int]:
 
     for _ in range(_RETESTS):
         rates = NicRates(transfers)
-        # All partners of a NIC may have lacked theirs.
-        suspects = rates.suspects() | (working - {end for end, _ in rates.best})
+        measured = {end for end, _ in rates.best}
+        # All partners of a NIC may have lacked theirs. A rail that is mostly unmeasured is not meant to have any.
+        rails = Counter(end.nic for end in measured)
+        suspects = rates.suspects() | {end for end in working - measured if 2 * rails[end.nic] >= len(state.hosts)}
         partners = partners_for(
             numbers({end.host for end in suspects}), len(state.hosts), met, numbers(state.result.faulty_hosts)
         )

@@ -44,6 +44,11 @@ def source_of(text: str) -> str:
     return '#include "check/words.h"\n#line 1 "check.cu"\n' + text
 
 
+def compiled(driver: _core.Driver, device: int, text: str) -> bytes:
+    """Returns the image of these kernels for a device. Raises TheseusError."""
+    return driver.compile(device, "check.cu", source_of(text), HEADERS, [])
+
+
 @dataclass(frozen=True)
 class Kernel:
     """A kernel that is loaded on a device."""
@@ -55,12 +60,11 @@ class Kernel:
 
     @staticmethod
     def load(driver: _core.Driver, device: int, name: str, text: str) -> Kernel:
-        return Kernel.load_all(driver, device, [name], text)[0]
+        return Kernel.load_all(driver, device, [name], compiled(driver, device, text))[0]
 
     @staticmethod
-    def load_all(driver: _core.Driver, device: int, names: Sequence[str], text: str) -> list[Kernel]:
+    def load_all(driver: _core.Driver, device: int, names: Sequence[str], image: bytes) -> list[Kernel]:
         """They share one module."""
-        image = driver.compile(device, "check.cu", source_of(text), HEADERS, [])
         module = driver.load(device, image)
         return [Kernel(driver, device, module, driver.function(device, module, name)) for name in names]
 

@@ -12,7 +12,7 @@ import numpy as np
 from theseus_py import device
 from theseus_py.agent.hardware.readers.nvml import LIBRARY
 from theseus_py.agent.hardware.sources import Gpus, Job
-from theseus_py.check.gpu.kernels import Kernel, words
+from theseus_py.check.gpu.kernels import Kernel, compiled, words
 from theseus_py.check.row import Row, shorten
 from theseus_py.errors import TheseusError
 
@@ -70,11 +70,11 @@ class _Gpu:
         self._source.fill_bytes(1, self._stream)
         self._rounds, self.note = _FIRST_ROUNDS, ""
         try:
-            self._driver.compiler_identity(ordinal)
+            image = compiled(self._driver, ordinal, KERNELS)
         except TheseusError as error:
             self._kernels, self.note = {}, f"only copies are measured: {shorten(error.message)}"
         else:
-            self._kernels = dict(zip(NAMES, Kernel.load_all(self._driver, ordinal, NAMES, KERNELS), strict=True))
+            self._kernels = dict(zip(NAMES, Kernel.load_all(self._driver, ordinal, NAMES, image), strict=True))
 
     def _best_rate(self, work: Callable[[int], None], amount: int, most: int) -> float:
         """Returns the amount that `work` does in a second. Beyond `most`, it is queued several times."""
