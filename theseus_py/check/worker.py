@@ -20,11 +20,11 @@ _KEPT = (
     "NCCL_SHM_DISABLE",
     "NCCL_SOCKET_",
 )
-_FIXED_SCHEDULES = {"THESEUS_AGENT": "off", "THESEUS_ADAPT": "off", "THESEUS_TUNE": "off"}
+FIXED_SCHEDULES = {"THESEUS_AGENT": "off", "THESEUS_ADAPT": "off", "THESEUS_TUNE": "off"}
 
 
 def _isolate() -> None:
-    own = {"THESEUS_DEVICE": "cuda", **_FIXED_SCHEDULES}
+    own = {"THESEUS_DEVICE": "cuda", **FIXED_SCHEDULES}
     os.environ.update(own)
     restore_defaults(
         lambda name: name.startswith(("THESEUS_", "NCCL_")) and not name.startswith(_KEPT) and name not in own

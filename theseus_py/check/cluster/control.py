@@ -13,6 +13,7 @@ import numpy as np
 
 from theseus_py import Communicator, _core, settings
 from theseus_py.check.runner import Outcome, Part, Seat, run_together
+from theseus_py.check.worker import FIXED_SCHEDULES
 from theseus_py.launch import Place
 
 __all__ = ["Control", "Step"]
@@ -21,9 +22,7 @@ T = TypeVar("T")
 Step = Sequence[tuple[int, Part]]  # each part with the launched process that runs it
 
 _WITHOUT_ADAPTATION = {
-    "THESEUS_AGENT": "off",
-    "THESEUS_ADAPT": "off",
-    "THESEUS_TUNE": "off",
+    **FIXED_SCHEDULES,
     "THESEUS_TUNE_FILE": "",
     "THESEUS_TRACE": "",
     "THESEUS_JOB_LOG": "",

@@ -125,13 +125,10 @@ def check_kernels(state: State) -> Iterator[Row]:
         return
     seconds = 3 * state.limit  # for listing the GPUs, for their check, and for another check that holds them
     part = Part(VERDICTS, f"{PROBES}.data", "on_own_gpus", seconds, {"time_limit": state.limit})
-    what, outcomes = (
-        "every kind of call on Theseus's kernels",
-        state.control.run([(rank, part) for rank in ranks], seconds),
-    )
-    yield state.failure_of(VERDICTS, what, ranks, outcomes) or Row(
-        VERDICTS, what, note="the verdicts are kept for later jobs"
-    )
+    outcomes = state.control.run([(rank, part) for rank in ranks], seconds)
+    what = "every kind of call on Theseus's kernels"
+    failure = state.failure_of(VERDICTS, what, ranks, outcomes)
+    yield failure or Row(VERDICTS, what, note="the verdicts are kept for later jobs")
 
 
 def check_thoroughly(state: State) -> Iterator[Row]:

@@ -127,10 +127,8 @@ def rehearse_healing(state: State) -> Iterator[Row]:
     slowed = nics[hosts[SLOWED_RANK].name][0]
     rate = int(min(_HIGHEST_PACE, *(min(nic.sends, nic.receives) / 2 for host in hosts for nic in nics[host.name])))
     settings = {"THESEUS_DEVICE": "host", "THESEUS_AGENT": agent, "THESEUS_ADAPT": "on", "THESEUS_NIC_RATE": str(rate)}
-    seconds, arguments = (
-        max(state.limit, _REHEARSAL_SECONDS),
-        {"nics": rails, "rate": rate, "slowed": [slowed.name, slowed.address]},
-    )
+    seconds = max(state.limit, _REHEARSAL_SECONDS)
+    arguments = {"nics": rails, "rate": rate, "slowed": [slowed.name, slowed.address]}
     step = []
     for rank, host in enumerate(hosts):
         own, seat = settings | selecting(nics[host.name]), Seat("", rank, len(hosts))
