@@ -173,7 +173,7 @@ def test_the_check_names_nothing_on_a_healthy_cluster_and_then_each_of_five_faul
         assert slurm.nodes.run(5, "ip", "link", "set", "eth2", "mtu", "1400") is not None
         bed.set_port(7, 1, mtu=1300)
         status, said, result = checked(slurm)
-    assert sorted((each["host"], each["nic"], each["kind"]) for each in result["findings"]) == [
+    assert sorted((each.get("host", ""), each.get("nic", ""), each["kind"]) for each in result["findings"]) == [
         ("host1", "eth1", "nic_slow"),
         ("host2", "eth2", "link_down"),
         ("host4", "eth1", "miscabled"),

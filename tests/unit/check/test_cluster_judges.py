@@ -127,11 +127,19 @@ def test_a_bad_path_between_healthy_nics_names_no_host(rate, kind):
     assert named(NicRates([first._replace(rate=rate), *rest]).findings({})) == [(kind, "", "")]
 
 
-def test_a_path_that_fails_once_and_then_passes_is_no_fault():
+@pytest.mark.parametrize("rate", [0, 20])
+def test_a_path_that_is_bad_once_and_then_passes_is_no_finding(rate):
     first, *rest = transfers(8)
-    failed = first._replace(rate=0)
-    assert NicRates([failed, *rest]).failed_paths() == {frozenset(first[:2])}
-    assert not list(NicRates([failed, *rest, first]).findings({}))
+    bad = first._replace(rate=rate)
+    assert NicRates([bad, *rest]).bad_paths() == {frozenset(first[:2])}
+    assert not list(NicRates([bad, *rest, first]).findings({}))
+
+
+@pytest.mark.parametrize("rate", [0, 20])
+def test_a_nic_that_is_already_named_explains_its_bad_path(rate):
+    first, *rest = transfers(8)
+    rates = NicRates([first._replace(rate=rate), *rest], faulty={first.target})
+    assert not rates.bad_paths() and not list(rates.findings({}))
 
 
 def test_wrong_bits_are_a_fault_even_if_the_nic_passes_otherwise():

@@ -117,6 +117,53 @@ def test_a_nic_whose_partners_have_no_link_gets_another_and_is_not_named():
     assert result.hosts[5].nics[3].sends > 0
 
 
+def test_a_nic_behind_a_small_mtu_is_named_once_and_fails_no_partner():
+    """The transport finds the smaller MTU by itself, so such a NIC would pass with some partners and not others."""
+    measured = set()
+
+    def spoil(host, part, rows):
+        if part.function == "exchange":
+            for ours, theirs, address, mtu in part.arguments["targets"]:
+                other = int(address.rpartition(".")[2]) - 1
+                arrived = 1500 if ours == "ib3" and 7 in (host, other) else mtu
+                rows[0].values["largest"].append([f"host{other}", theirs, ours, arrived, True])
+        elif part.module.endswith("pair"):
+            measured.add((host, part.arguments["nic"]))
+
+    assert checked(spoil)[1] == {("path_mtu", "host7")}
+    assert {(host, f"ib{nic}") for host in range(16) for nic in range(8)} - measured == {(7, "ib3")}
+
+
+def test_a_stray_path_of_a_miscabled_nic_says_nothing_about_mtus():
+    def spoil(host, part, rows):
+        if part.function == "exchange":
+            if host == 7:
+                rows[0].values["heard"]["ib3"] = {"10.4.0.0/16": 15}
+            for ours, theirs, address, mtu in part.arguments["targets"]:
+                other = int(address.rpartition(".")[2]) - 1
+                arrived = 1500 if (other, ours, host) == stray else mtu
+                rows[0].values["largest"].append([f"host{other}", theirs, ours, arrived, True])
+
+    stray = 7, "ib3", next(sum(pair) - 7 for pair in matchings(16)[0] if 7 in pair)
+    assert checked(spoil)[1] == {("miscabled", "host7")}
+
+
+def test_the_gpus_that_several_processes_see_are_checked_once():
+    checks = []
+
+    class TwoOnEachHost(ModelledControl):
+        def gather(self, own, kind):
+            gathered = super().gather(own, kind)
+            return gathered[:4] * 2 if kind == tuple[str, str] else gathered
+
+        def run(self, step, seconds):
+            checks.extend(rank for rank, part in step if part.function == "on_own_gpus")
+            return super().run([(rank % 4, part) for rank, part in step], seconds)
+
+    result = check_cluster(TwoOnEachHost(8), 45, Pages())
+    assert (result.error, result.exclude, checks) == ("", ["host1", "host2"], [0, 3])
+
+
 @pytest.mark.parametrize(
     ("hosts", "failures", "why", "expected"),
     [

@@ -41,9 +41,14 @@ class _Side(NamedTuple):
 _Pair = tuple[_Side, _Side]
 
 
+def _faulty(state: State, *kinds: str) -> set[End]:
+    """The NICs with a fault of one of these kinds, or of any."""
+    return {End(each.host, each.nic) for each in state.result.faults if each.kind in kinds or not kinds}
+
+
 def _pairs(state: State, hosts: Sequence[tuple[int, int]]) -> list[_Pair]:
-    """Leaves out the NICs that are known to carry nothing."""
-    dead = {End(each.host, each.nic) for each in state.result.faults if each.kind == "miscabled"}
+    """Leaves out the NICs that are known to lose their packets, since they would only make their partners fail."""
+    dead = _faulty(state, "miscabled", "path_mtu")
     pairs = [
         (_Side(one, ours), _Side(other, theirs))
         for one, other in ((state.hosts[first], state.hosts[second]) for first, second in hosts)
@@ -87,7 +92,9 @@ def trace_cables(state: State) -> Iterator[Row]:
         yield failure
     heard, paths = _heard(hosts, outcomes, sent)
     state.add(judge_cables({End(host, nic.name): nic.subnet for host, its in nics.items() for nic in its}, heard))
-    state.add(judge_paths(paths))
+    # A host answers ARP on all its NICs, so the packets of a miscabled one may have taken another path than was meant.
+    miscabled = _faulty(state, "miscabled")
+    state.add(judge_paths([path for path in paths if miscabled.isdisjoint((path.source, path.target))]))
     if failure:
         return
     if not paths and not heard:
@@ -157,7 +164,7 @@ def _run_rounds(state: State, unrouted: set[End]) -> tuple[list[Transfer], int]:
     met = {frozenset(pair) for each in rounds for pair in each}
     pairs = [_pairs(state, each) for each in rounds]
     transfers = [transfer for each in pairs for transfer in _measure(state, each, unrouted)]
-    known = {End(each.host, each.nic) for each in state.result.faults}
+    known = _faulty(state)
     working = {End(host.name, nic.name) for host in state.hosts for nic in host.nics if not nic.is_down} - known
 
     def numbers(names: Collection[str]) -> list[int]:
@@ -176,8 +183,8 @@ def _run_rounds(state: State, unrouted: set[End]) -> tuple[list[Transfer], int]:
         if again := [pair for pair in _pairs(state, partners) if not suspects.isdisjoint(_ends(pair))]:
             pairs.append(again)
             transfers += _measure(state, again, unrouted)
-    if failed := NicRates(transfers).failed_paths():  # one timeout among thousands of pairs proves nothing
-        pairs.append(list({_ends(pair): pair for each in pairs for pair in each if _ends(pair) in failed}.values()))
+    if bad := NicRates(transfers, known).bad_paths():  # one bad result among thousands of pairs proves nothing
+        pairs.append(list({_ends(pair): pair for each in pairs for pair in each if _ends(pair) in bad}.values()))
         transfers += _measure(state, pairs[-1], unrouted)
     return transfers, len(pairs)
 
@@ -189,7 +196,7 @@ def measure_nics(state: State) -> Iterator[Row]:
         return
     unrouted: set[End] = set()
     transfers, rounds = _run_rounds(state, unrouted)
-    rates = NicRates(transfers)
+    rates = NicRates(transfers, _faulty(state))
     speeds = defaultdict(list)
     for host in state.hosts:
         for nic in host.nics:

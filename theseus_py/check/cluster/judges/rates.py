@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import median_high
 
 from theseus_py.check.cluster.hosts import WRONG_BITS, End, Transfer
@@ -14,17 +14,17 @@ from theseus_py.finding import Finding
 __all__ = ["NicRates"]
 
 _SLOW = 0.7  # of the peers' rate, as in the net plugin's judgement of a path
-# A path or a rail has no second measurement that could clear it.
+# For a path or a rail, which no other partner can clear.
 _FAR_SLOWER = 0.5
 _WAYS = ("sends", "receives")
 _Way = tuple[End, str]
 
 
 class NicRates:
-    """What the transfers so far say."""
+    """What the transfers so far say. The NICs in `faulty` are already named, and explain what their paths show."""
 
-    def __init__(self, transfers: Sequence[Transfer]) -> None:
-        self._transfers = transfers
+    def __init__(self, transfers: Sequence[Transfer], faulty: Collection[End] = ()) -> None:
+        self._transfers, self._faulty = transfers, faulty
         self.best: dict[_Way, float] = {}
         for transfer in transfers:
             for way in self._ways_of(transfer):
@@ -62,13 +62,16 @@ class NicRates:
 
     def _unexplained(self) -> list[Transfer]:
         """The best transfer of each path on which no NIC is named."""
-        named = {end for end, _ in self._culprits()}
+        named = {end for end, _ in self._culprits()}.union(self._faulty)
         ascending = sorted(self._transfers, key=lambda each: each.rate)
         return list({each[:2]: each for each in ascending if named.isdisjoint(each[:2])}.values())
 
-    def failed_paths(self) -> set[frozenset[End]]:
-        """Returns the pairs of NICs that have never exchanged data, and of which neither is proven to be at fault."""
-        return {frozenset((each.source, each.target)) for each in self._unexplained() if not each.rate}
+    def _is_slow(self, transfer: Transfer) -> bool:
+        return 0 < transfer.rate < _FAR_SLOWER * self._expected(transfer)
+
+    def bad_paths(self) -> set[frozenset[End]]:
+        """Returns the pairs of NICs that have only failed or been slow, and of which neither is known to be faulty."""
+        return {frozenset(each[:2]) for each in self._unexplained() if not each.rate or self._is_slow(each)}
 
     def findings(self, speeds: Mapping[str, float]) -> Iterator[Finding]:
         """`speeds` has the usual speed of each rail's links, or 0."""
@@ -79,7 +82,7 @@ class NicRates:
         if failed := {frozenset(each[:2]): each for each in rest if not each.rate}:
             examples = listed([f"{each.source} and {each.target} ({each.failure})" for each in failed.values()])
             yield Finding("paths_fail", "fault", f"no data passes between these NICs: {examples}")
-        if slow := [each for each in rest if 0 < each.rate < _FAR_SLOWER * self._expected(each)]:
+        if slow := list(filter(self._is_slow, rest)):
             examples = listed([f"{each.source} to {each.target} at {rate_text(each.rate)}" for each in slow])
             yield Finding("paths_slow", "note", f"these paths were slow, and no single NIC explains it: {examples}")
         yield from self._of_rails(speeds)
