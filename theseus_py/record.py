@@ -13,11 +13,12 @@ from theseus_common.gain import Gain
 from theseus_py.finding import Finding
 
 __all__ = [
-    "VERSION", "AnyLine", "Bandwidth", "End", "Event", "Header", "Host", "Hosts", "Nic", "Priorities", "Sample",
-    "Schedule", "Schedules", "Traffic",
+    "HEALING_PREFIX", "VERSION", "AnyLine", "Bandwidth", "End", "Event", "Header", "Host", "Hosts", "Nic",
+    "Priorities", "Sample", "Schedule", "Schedules", "Traffic",
 ]  # fmt: skip
 
 VERSION = 1
+HEALING_PREFIX = "heal."  # of the schedules that agents publish; kHealerPrefix in C++
 
 
 class _Line(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", tag=str.lower):

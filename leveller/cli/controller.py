@@ -65,8 +65,8 @@ def controller(
 
     async def work() -> None:
         port = await server.listen(*address_of(listen))
-        tau = "follows the jobs' steps" if period is None else f"{period:g} s"
-        say(f"listening at port {port}; policy {policy}, {levels} levels, tau {tau}")
+        pace = "at the pace of their steps" if period is None else f"every {period:g} s"
+        say(f"listening at port {port}; policy {policy}, {levels} levels; it ranks the jobs {pace}")
         if metrics_port:
             from leveller.controller.metrics import publish
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from rich.table import Table
+from rich.table import Column, Table
 from rich.text import Text
 
 from theseus_common.units import format_duration, format_size
@@ -44,7 +44,9 @@ def _context_table(communicators: list[dict[str, Any]]) -> Table:
 
 
 def _schedule_table(communicators: list[dict[str, Any]]) -> Table:
-    table = Table("communicator", "collective", "size", "schedule", "from", "since request", title="schedules in use")
+    headers = "communicator", "collective", "size", "schedule", "from", "since request"
+    # A name that is cut short could not be given to `theseus sched`.
+    table = Table(*(Column(each, overflow="fold") for each in headers), title="schedules in use")
     for each in communicators:
         for row in each["schedules"]:
             sizes = f"{format_size(row['from_bytes'])} to {format_size(row['to_bytes'] + 1)}"

@@ -15,6 +15,7 @@ from theseus_py.cli import attr
 from theseus_py.cli.communicators import parts_of
 from theseus_py.cli.console import Failure, out, say, styled
 from theseus_py.cli.troubles import event_lines, host_name, note_lines, trouble_line, trouble_lines
+from theseus_py.record import HEALING_PREFIX
 from theseus_py.settings import setting
 
 # These keep a status within one screen.
@@ -22,8 +23,6 @@ _MOST_TROUBLES = 8
 _EVENTS = 3
 _NOTES = 2
 _SCHEDULES = 3
-
-_HEALING = "heal."
 
 
 def register(app: typer.Typer) -> None:
@@ -91,6 +90,7 @@ def show(found: dict[str, Any], *, with_log: bool, everything: bool = False) -> 
     for line in [*troubles, *notes, *map(styled, _fact_lines(found, with_log)), *events]:
         say(line)
     if everything:
+        say(_log_line(found))
         _show_tables(found, with_log)
 
 
@@ -147,7 +147,7 @@ def _show_table_of(schedules: list[dict[str, Any]], *, with_healing: bool) -> No
     healing = (
         []
         if with_healing
-        else [each for each in schedules if each["name"].startswith(_HEALING) and not each["removed"]]
+        else [each for each in schedules if each["name"].startswith(HEALING_PREFIX) and not each["removed"]]
     )
     out.print(schedules_of([each for each in schedules if each not in healing]))
     if healing:
@@ -162,19 +162,24 @@ def show_schedules(schedules: list[dict[str, Any]], *, with_healing: bool) -> No
 
 
 def summary_of(found: dict[str, Any]) -> str:
-    """One line: agreement, log, ranks."""
+    """One line: whom the agent serves, and whether the job's agents can decide."""
     if not found["members"]:
-        agreement = "waiting for the member list"
+        agreement = "it is waiting to learn of the job's other hosts"
     elif not found["has_quorum"]:
-        agreement = "no quorum"
+        agreement = "it has no quorum, since it reaches too few of the job's agents"
+    elif found["leader"]:
+        agreement = f"the job's agents are in contact, and that of host {host_name(found, found['leader'])} leads"
     else:
-        agreement = (
-            f"quorum, leader {host_name(found, found['leader'])}" if found["leader"] else "quorum, no leader yet"
-        )
-    log = f"log {found['log_id']:016x} at {found['position']}" if found["log_id"] else "no log yet"
+        agreement = "the job's agents are electing a leader"
+    return f"pid {found['pid']}, ranks on this host: {len(found['ranks'])}; {agreement}"
+
+
+def _log_line(found: dict[str, Any]) -> str:
+    if not found["log_id"]:
+        return "  job log: none yet"
     behind = found["position"] - found["readable"]
     lag = f" ({behind} not readable yet)" if behind else ""
-    return f"{agreement}; {log}{lag}; ranks on this host: {len(found['ranks'])}; pid {found['pid']}"
+    return f"  job log: {found['log_id']:016x}, at position {found['position']}{lag}"
 
 
 def _members_of(found: dict[str, Any]) -> Table:

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from theseus_py.healing.layout import STEPS, rounded_down
 from theseus_py.healing.plan import LARGEST_TABLE, Kind, chunks_for, multilevel_for, plan_for, predicted_time
 from theseus_py.healing.solve import COLLECTIVES, Collective, NoWay, as_health
+from theseus_py.record import HEALING_PREFIX
 
 Record = dict[str, Any]
 
@@ -36,7 +37,7 @@ _LARGEST = 1 << 30
 _MAX_PROGRAM_HOSTS = 32  # planning takes over a second at 64 hosts
 _MAX_LISTED_NICS = 1500  # what fits into LONGEST_ARGUMENTS
 _GENERAL: tuple[Collective | Literal["Reduce"], ...] = (*COLLECTIVES, "Reduce")  # Reduce has no linear program
-_NAME = re.compile(r"heal\.(\d+)\.(\w+)\.(\d+)")
+_NAME = re.compile(rf"{re.escape(HEALING_PREFIX)}(\d+)\.(\w+)\.(\d+)")
 
 
 @dataclass(frozen=True)
@@ -325,7 +326,7 @@ def _schedule(number: int, made: _Made, cluster: Cluster) -> Record:
         usable += f" and (ranks != {cluster.ranks} or rails != {cluster.rails})"  # GPUs may use only their near NICs
     return {
         "kind": "schedule",
-        "name": f"heal.{number}.{made.slot}",
+        "name": f"{HEALING_PREFIX}{number}.{made.slot}",
         "collective": made.collective,
         "root": -1,
         "algorithm": made.algorithm,

@@ -16,6 +16,7 @@ import msgspec
 
 from theseus_common.files import decode_text, naming, unicode_encoding
 from theseus_py.record import (
+    HEALING_PREFIX,
     VERSION,
     AnyLine,
     Bandwidth,
@@ -246,7 +247,7 @@ class Reader:
 
 
 def _healing_maps(schedules: tuple[Schedule, ...]) -> set[str]:
-    return {row.schedule.split(".")[1] for row in schedules if row.schedule.startswith("heal.")}
+    return {row.schedule.split(".")[1] for row in schedules if row.schedule.startswith(HEALING_PREFIX)}
 
 
 def read(file: Path) -> Record:

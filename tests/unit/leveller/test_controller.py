@@ -110,7 +110,9 @@ class TestState:
         state.rank(0)
         state.marked("h", Marked(1, 1, [Refusal(FlowReport(*OTHER), 8, None, "no nftables")]))
         told = state.explain("b")
-        assert told["why"] == "its rate is 0.600; jobs that it meets: 1, of which further behind and so before it: 1"
+        assert (
+            told["why"] == "its rate is 0.600; of the jobs that share its links, 1 of 1 are further behind and go first"
+        )
         assert told["flows"] == [
             {"flow": "tcp 10.0.0.3:1 > 10.0.0.2:2", "path": ["link"], "level": 1, "meets": {"a": 2}}
         ]

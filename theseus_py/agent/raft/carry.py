@@ -19,10 +19,10 @@ from theseus_py.agent.peers.bodies import Bodies
 from theseus_py.agent.raft.job import TICKET_BYTES, JobState
 from theseus_py.agent.raft.proposals import ANSWER_SECONDS, Proposals
 from theseus_py.errors import TheseusError, Timeout
+from theseus_py.record import HEALING_PREFIX
 
 __all__ = ["Carry"]
 
-_MONITORS_SCHEDULES = "heal."
 _FIELDS_OF_ATTRIBUTE = ("hook", "length", "initial", "source", "first", "second")
 
 
@@ -57,7 +57,7 @@ class Carry:
     def _is_monitors(self, record: bytes) -> bool:
         fields = _core.decode_record(record)
         if fields["kind"] == "schedule":
-            return bool(fields["name"].startswith(_MONITORS_SCHEDULES))
+            return bool(fields["name"].startswith(HEALING_PREFIX))
         return fields["name"] in self._left_behind
 
     def on_attribute(self, name: str) -> None:

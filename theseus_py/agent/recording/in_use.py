@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from theseus_py.agent.ipc.reports import RankReport, communicators_of
 from theseus_py.agent.recording.network import Findings
-from theseus_py.record import Schedule
+from theseus_py.record import HEALING_PREFIX, Schedule
 
 __all__ = ["avoids", "healing_map", "is_unjudged", "schedules_of"]
 
@@ -17,7 +17,7 @@ Reports = Sequence[tuple[float, RankReport]]
 
 def avoids(schedule: str, found: Findings) -> bool:
     """Whether a schedule keeps traffic off the slow NICs."""
-    return schedule.startswith(f"heal.{found.healing}.") or schedule in _AVOIDING
+    return schedule.startswith(f"{HEALING_PREFIX}{found.healing}.") or schedule in _AVOIDING
 
 
 def schedules_of(reports: Reports) -> tuple[Schedule, ...]:

@@ -10,7 +10,8 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from theseus_py.demo.healing.story import HEALING, Step, Story
+from theseus_py.demo.healing.story import Step, Story
+from theseus_py.record import HEALING_PREFIX
 
 _BARS = "▁▂▃▄▅▆▇█"
 _SHOWN = 72  # iterations
@@ -90,7 +91,7 @@ def _panel(story: Story, phase: str) -> RenderableType:
 
 
 def _heals(step: Step) -> bool:
-    return step.schedule.startswith(HEALING)
+    return step.schedule.startswith(HEALING_PREFIX)
 
 
 def bars(steps: list[Step], usual: float) -> Text:

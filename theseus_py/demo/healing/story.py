@@ -10,7 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-HEALING = "heal."  # the prefix of the schedules that agents publish
+from theseus_py.record import HEALING_PREFIX
+
 WARM_UP = 3  # steps that do not count: connections are made when first used
 
 
@@ -112,7 +113,7 @@ class Story:
     def take_step(self, rank: int, step: Step) -> None:
         """The next step of a rank."""
         self.steps[rank].append(step)
-        healing = step.schedule.startswith(HEALING)
+        healing = step.schedule.startswith(HEALING_PREFIX)
         if healing and rank not in self.switched and step.computed > self.times.get("detected", float("inf")):
             self.switched[rank] = step.computed
             if len(self.switched) == self.ranks:
