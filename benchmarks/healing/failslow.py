@@ -341,7 +341,7 @@ def main() -> int:
     """Entry point: 0, 1 if --check and a target is missed, 2 if the benchmark could not run."""
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     given = arguments()
-    lacking = [line for line in missing() if not line.startswith("strict priorities")]
+    lacking = missing(priorities=False)
     if lacking:
         print("\n".join(lacking), file=sys.stderr)
         return 2

@@ -64,7 +64,7 @@ def main() -> int:
     given = flags.parse_args()
     known = {variant.name: variant for variant in known_variants()}
     variants = [known[name] for name in NAMES if name == ADAPTED or not given.only_healed]
-    lacking = [line for line in missing() if not line.startswith("strict priorities")]
+    lacking = missing(priorities=False)
     if lacking := lacking + [reason for name in NAMES if (reason := known[name].missing())]:
         print("\n".join(lacking), file=sys.stderr)
         return 2

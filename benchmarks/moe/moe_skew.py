@@ -185,7 +185,7 @@ def main() -> int:
         print(table(["load", "skew", "bound"], rows))
         return 0
     try:
-        if lacking := [line for line in missing() if not line.startswith("strict priorities")]:
+        if lacking := missing(priorities=False):
             raise JobError("\n".join(lacking))
         return compare(given, loads)
     except JobError as error:

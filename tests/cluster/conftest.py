@@ -13,7 +13,7 @@ RATE = 100e6
 
 @pytest.fixture(autouse=True, scope="session")
 def _can_make_testbeds() -> None:
-    lacking = [line for line in missing() if not line.startswith("strict priorities")]
+    lacking = missing(priorities=False)
     if lacking:
         pytest.skip(f"{'; '.join(lacking)}: install pyroute2 and run as root")
 

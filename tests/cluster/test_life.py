@@ -121,7 +121,7 @@ def test_users_without_rights_can_make_one() -> None:
     code = """
 import sys
 from theseus_py.testbed import Testbed, missing
-lacking = [line for line in missing() if not line.startswith("strict")]
+lacking = missing(priorities=False)
 if lacking:
     sys.exit("lacking: " + "; ".join(lacking))
 with Testbed(hosts=2, nics=2, rate="100mbit") as bed:

@@ -10,7 +10,7 @@ from theseus_py.testbed import Testbed, missing
 
 @pytest.fixture
 def virtual_hosts():
-    if os.geteuid() != 0 or [line for line in missing() if not line.startswith("strict priorities")]:
+    if os.geteuid() != 0 or missing(priorities=False):
         pytest.skip("the recipes need virtual hosts and several users: install pyroute2 and run as root")
 
 

@@ -62,7 +62,7 @@ def test_an_abort_ends_a_kernel(newest):
 
 @pytest.mark.parametrize("engine", [ALONE, "nccl"])
 def test_virtual_hosts_use_their_own_nics(newest, engine, tmp_path):
-    if lacking := [line for line in missing() if not line.startswith("strict priorities")]:
+    if lacking := missing(priorities=False):
         pytest.skip(f"{'; '.join(lacking)}: install pyroute2 and run as root")
     count = 70001
     # The hosts share a name, and NCCL takes the same interfaces for its bootstrap and its data.

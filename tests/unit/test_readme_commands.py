@@ -118,7 +118,7 @@ def shows(output, expected):
 @pytest.mark.realtime
 def test_the_tutorial_shows_what_it_says(tmp_path, shell):
     pytest.importorskip("torch", reason="torch is missing: pip install torch")
-    if lacking := [line for line in testbed.missing() if not line.startswith("strict priorities")]:
+    if lacking := testbed.missing(priorities=False):
         pytest.skip(f"{'; '.join(lacking)}: install pyroute2 and run as root")
     write_files(TUTORIAL, tmp_path)
     environment = {name: value for name, value in shell.items() if not name.startswith("THESEUS_")}

@@ -26,18 +26,18 @@ _PLAIN_PROBE = Shape(hosts=2, nics=1, rate=1e8)
 
 
 @cache
-def missing() -> list[str]:
+def missing(*, priorities: bool = True) -> list[str]:
     """Returns what this machine lacks for testbeds, one sentence each; empty if they work.
 
     It creates a small testbed, since there is no other way to check permissions and kernel features.
+    With `priorities=False`, it does not ask for queues with strict priorities.
     """
     if not sys.platform.startswith("linux"):
         return ["testbeds need Linux"]
-    reason = _trial(_PROBE)
+    reason = _trial(_PROBE if priorities else _PLAIN_PROBE)
     if reason is None:
         return []
-    plain = _trial(_PLAIN_PROBE)
-    return [plain] if plain is not None else [f"strict priorities (the rest works): {reason}"]
+    return (missing(priorities=False) or [f"strict priorities (the rest works): {reason}"]) if priorities else [reason]
 
 
 def _trial(shape: Shape) -> str | None:

@@ -106,7 +106,7 @@ def test_a_missing_rank_is_named() -> None:
 @pytest.mark.realtime
 def test_a_rail_that_carries_next_to_nothing_fails_the_check(tmp_path: Path) -> None:
     """With failover, the other rail would carry its messages."""
-    if [line for line in missing() if not line.startswith("strict priorities")]:
+    if missing(priorities=False):
         pytest.skip("it needs virtual hosts: install pyroute2 and run as root")
     lines = []
     with Testbed(hosts=2, nics=2, rate="200mbit") as bed:
@@ -117,6 +117,7 @@ def test_a_rail_that_carries_next_to_nothing_fails_the_check(tmp_path: Path) -> 
     (finding,) = result()["findings"]
     assert "NIC eth1 of host host0" in finding["text"] and "NIC eth1 of host host1" in finding["text"], lines
     assert (result()["command"], result()["exclude"]) == ("", []), lines
+    assert finding["kind"] == "paths_fail" and "nothing has arrived in time" in finding["text"], lines
     assert [row["part"] for row in result()["parts"] if row["verdict"] == "failed"] == ["host memory"], lines
 
 
