@@ -324,7 +324,7 @@ class ControllerState:
         margin = f"since the first job's rate counts as {100 * MARGIN:g} % lower while its links are not congested"
         if job.id in kept and behind:
             return f"{own}; it stays first, {margin}"
-        why = f"{own}; of the jobs that share its links, {len(behind)} of {len(met)} are further behind and go first"
+        why = f"{own}; jobs that are further behind go first: {len(behind)} of the {len(met)} on its links"
         if faster := ", ".join(sorted(met & kept - behind)):
             why += f"; {faster} is ahead but stays first, {margin}"
         return why

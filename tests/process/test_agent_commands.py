@@ -124,7 +124,7 @@ def test_commands_about_a_job(cluster: Make, tmp_path: Path, capsys: pytest.Capt
     assert re.search(r"load .*exogenous .*0\.5", capsys.readouterr().out)
     assert theseus("status", *of_job) == 0
     shown = capsys.readouterr().out
-    assert job.job in shown and "in contact, and that of host h0 leads" in " ".join(shown.split())
+    assert job.job in shown and "in contact, and the leader is on host h0" in " ".join(shown.split())
     assert theseus("status", "--json", *of_job) == 0
     assert json.loads(capsys.readouterr().out)["position"] == 5
     assert theseus("sched", "remove", "mine", *of_job) == 0

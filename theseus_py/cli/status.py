@@ -168,7 +168,7 @@ def summary_of(found: dict[str, Any]) -> str:
     elif not found["has_quorum"]:
         agreement = "it has no quorum, since it reaches too few of the job's agents"
     elif found["leader"]:
-        agreement = f"the job's agents are in contact, and that of host {host_name(found, found['leader'])} leads"
+        agreement = f"the job's agents are in contact, and the leader is on host {host_name(found, found['leader'])}"
     else:
         agreement = "the job's agents are electing a leader"
     return f"pid {found['pid']}, ranks on this host: {len(found['ranks'])}; {agreement}"

@@ -110,9 +110,7 @@ class TestState:
         state.rank(0)
         state.marked("h", Marked(1, 1, [Refusal(FlowReport(*OTHER), 8, None, "no nftables")]))
         told = state.explain("b")
-        assert (
-            told["why"] == "its rate is 0.600; of the jobs that share its links, 1 of 1 are further behind and go first"
-        )
+        assert told["why"] == "its rate is 0.600; jobs that are further behind go first: 1 of the 1 on its links"
         assert told["flows"] == [
             {"flow": "tcp 10.0.0.3:1 > 10.0.0.2:2", "path": ["link"], "level": 1, "meets": {"a": 2}}
         ]
