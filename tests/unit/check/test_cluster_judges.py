@@ -68,7 +68,7 @@ def test_three_rounds_give_every_host_several_partners(hosts):
 def test_suspects_get_new_partners_that_are_no_suspects():
     assert partners_for([0, 1], 5, {frozenset((0, 2))}) == [(0, 3), (1, 2)]
     assert partners_for([0, 1, 2], 4, ()) == [(0, 3), (1, 2)]
-    assert partners_for([0], 4, (), faulty=[1, 2]) == [(0, 3)]
+    assert partners_for([0], 4, (), unfit=[1, 2]) == [(0, 3)]
     assert partners_for([0, 1], 2, {frozenset((0, 1))}) == [(0, 1)]
 
 

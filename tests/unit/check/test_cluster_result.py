@@ -134,6 +134,39 @@ def test_a_nic_behind_a_small_mtu_is_named_once_and_fails_no_partner():
     assert {(host, f"ib{nic}") for host in range(16) for nic in range(8)} - measured == {(7, "ib3")}
 
 
+def test_one_timeout_with_its_only_partner_does_not_name_a_nic():
+    _, *others = (sum(pair) - 5 for pairs in matchings(16) for pair in pairs if 5 in pair)
+    timeouts = [Row("", "", BAD, note="Timeout")]
+
+    def spoil(host, part, rows):
+        if part.function == "nics" and host in others:
+            rows[0].values["nics"][3]["is_down"] = True
+        if part.module.endswith("pair") and (host, part.arguments["nic"]) == (5, "ib3") and timeouts:
+            rows[:] = [timeouts.pop()]
+
+    assert checked(spoil)[1] == {("link_down", f"host{host}") for host in set(others) - {1, 2}}
+    assert not timeouts
+
+
+@pytest.mark.parametrize(("mtu", "rounds", "expected"), [(4200, (0, 1), set()), (1500, (0,), {("wrong_mtu", "host5")})])
+def test_bad_paths_are_tried_again_one_at_a_time_unless_a_fault_explains_them(mtu, rounds, expected):
+    """Of the measurements of one NIC, those in `rounds` are slow."""
+    tries = []
+
+    def spoil(host, part, rows):
+        if part.function == "nics" and host == 5:
+            rows[0].values["nics"][3]["mtu"] = mtu
+        if part.module.endswith("pair") and (host, part.arguments["nic"]) == (5, "ib3"):
+            if len(tries) in rounds or (expected and len(tries) >= 3):
+                rows[0].values["rate"] /= 10
+            tries.append(part)
+
+    result, found = checked(spoil)
+    retries = 0 if expected else len(rounds)
+    assert found == expected and len(tries) == 3 + retries
+    assert f"in {5 + retries} rounds" in result.row_of("NICs").what
+
+
 def test_a_stray_path_of_a_miscabled_nic_says_nothing_about_mtus():
     def spoil(host, part, rows):
         if part.function == "exchange":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from statistics import median
 from typing import NamedTuple
 
@@ -158,35 +158,56 @@ def _measure(state: State, pairs: Sequence[_Pair], unrouted: set[End]) -> Iterat
             unrouted.update((one.end, other.end))
 
 
+def _with_other_partners(state: State, transfers: Sequence[Transfer], met: set[frozenset[int]]) -> list[_Pair]:
+    """Returns the pairs that may clear the NICs which seem slow or have no result. Adds their hosts to `met`."""
+    working = {End(host.name, nic.name) for host in state.hosts for nic in host.nics if not nic.is_down}
+    working -= _faulty(state)
+    rates = NicRates(transfers)
+    measured = {end for end, _ in rates.best}
+    # All partners of a NIC may have lacked theirs. A rail that is mostly unmeasured is not meant to have any.
+    rails = Counter(end.nic for end in measured)
+    suspects = rates.suspects() | {end for end in working - measured if 2 * rails[end.nic] >= len(state.hosts)}
+    hosts, nics = {end.host for end in suspects}, {end.nic for end in suspects}
+    partners = partners_for(
+        [number for number, host in enumerate(state.hosts) if host.name in hosts],
+        len(state.hosts),
+        met,
+        [number for number, host in enumerate(state.hosts) if any(End(host.name, nic) not in working for nic in nics)],
+    )
+    met.update(map(frozenset, partners))
+    return [pair for pair in _pairs(state, partners) if not suspects.isdisjoint(_ends(pair))]
+
+
+def _without_shared_nics(pairs: Iterable[_Pair]) -> Iterator[_Pair]:
+    busy: set[End] = set()
+    for pair in pairs:
+        if busy.isdisjoint(_ends(pair)):
+            busy |= _ends(pair)
+            yield pair
+
+
 def _run_rounds(state: State, unrouted: set[End]) -> tuple[list[Transfer], int]:
     """Returns the transfers, and the number of rounds."""
-    rounds = matchings(len(state.hosts))
-    met = {frozenset(pair) for each in rounds for pair in each}
-    pairs = [_pairs(state, each) for each in rounds]
-    transfers = [transfer for each in pairs for transfer in _measure(state, each, unrouted)]
-    known = _faulty(state)
-    working = {End(host.name, nic.name) for host in state.hosts for nic in host.nics if not nic.is_down} - known
+    transfers: list[Transfer] = []
+    rounds: list[list[_Pair]] = []
 
-    def numbers(names: Collection[str]) -> list[int]:
-        return [number for number, host in enumerate(state.hosts) if host.name in names]
+    def run(pairs: list[_Pair]) -> None:
+        if pairs:
+            rounds.append(pairs)
+            transfers.extend(_measure(state, pairs, unrouted))
 
+    planned = matchings(len(state.hosts))
+    for hosts in planned:
+        run(_pairs(state, hosts))
+    met = {frozenset(pair) for each in planned for pair in each}
     for _ in range(_RETESTS):
-        rates = NicRates(transfers)
-        measured = {end for end, _ in rates.best}
-        # All partners of a NIC may have lacked theirs. A rail that is mostly unmeasured is not meant to have any.
-        rails = Counter(end.nic for end in measured)
-        suspects = rates.suspects() | {end for end in working - measured if 2 * rails[end.nic] >= len(state.hosts)}
-        partners = partners_for(
-            numbers({end.host for end in suspects}), len(state.hosts), met, numbers(state.result.faulty_hosts)
-        )
-        met.update(map(frozenset, partners))
-        if again := [pair for pair in _pairs(state, partners) if not suspects.isdisjoint(_ends(pair))]:
-            pairs.append(again)
-            transfers += _measure(state, again, unrouted)
-    if bad := NicRates(transfers, known).bad_paths():  # one bad result among thousands of pairs proves nothing
-        pairs.append(list({_ends(pair): pair for each in pairs for pair in each if _ends(pair) in bad}.values()))
-        transfers += _measure(state, pairs[-1], unrouted)
-    return transfers, len(pairs)
+        run(_with_other_partners(state, transfers, met))
+    # One bad result among thousands of pairs proves nothing.
+    bad = NicRates(transfers, _faulty(state)).bad_paths()
+    due = {_ends(pair): pair for each in rounds for pair in each if _ends(pair) in bad}
+    for _ in planned:
+        run([due.pop(_ends(pair)) for pair in _without_shared_nics(list(due.values()))])
+    return transfers, len(rounds)
 
 
 def measure_nics(state: State) -> Iterator[Row]:

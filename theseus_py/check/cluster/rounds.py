@@ -25,14 +25,14 @@ def matchings(hosts: int) -> list[list[tuple[int, int]]]:
 
 
 def partners_for(
-    suspects: Sequence[int], hosts: int, met: Collection[frozenset[int]], faulty: Collection[int] = ()
+    suspects: Sequence[int], hosts: int, met: Collection[frozenset[int]], unfit: Collection[int] = ()
 ) -> list[tuple[int, int]]:
-    """Gives each suspect a host that is none, if possible a new one without a fault.
+    """Gives each suspect a host that is none, if possible a new one that is not `unfit`.
 
     Where these run out, suspects meet each other.
     """
     others = set(range(hosts)) - set(suspects)
-    free, pairs, waiting = sorted(others - set(faulty) or others), [], list(suspects)
+    free, pairs, waiting = sorted(others - set(unfit) or others), [], list(suspects)
     while waiting:
         suspect = waiting.pop(0)
         if choices := free or waiting:

@@ -56,9 +56,10 @@ class NicRates:
         return culprits([(*self._ways_of(each), ok) for each, ok in zip(self._transfers, passes, strict=True)])
 
     def suspects(self) -> set[End]:
-        """Returns the NICs to measure again. One that is proven to carry nothing would only run into a timeout."""
+        """Returns the NICs to measure again. One that has twice carried nothing would only run into a timeout."""
+        tries = Counter(way for each in self._transfers for way in self._ways_of(each))
         low = {way for way, rate in self.best.items() if rate < _SLOW * self.usual(way[0])}
-        return {end for end, _ in low - {way for way in self._culprits() if not self.best[way]}}
+        return {end for end, _ in low - {way for way in self._culprits() if not self.best[way] and tries[way] > 1}}
 
     def _unexplained(self) -> list[Transfer]:
         """The best transfer of each path on which no NIC is named."""

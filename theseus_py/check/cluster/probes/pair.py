@@ -69,13 +69,12 @@ def _time_one(pair: Communicator, buffer: Words, sample: int) -> float:
 
 
 def _receive(pair: Communicator, buffer: Words) -> float:
-    """Returns the best rate at the first size that takes long enough."""
-    words = _FIRST_WORDS
-    while (seconds := _time_one(pair, buffer[:words], 0)) < _LONG_SECONDS and words < _MOST_WORDS:
-        words *= _GROWTH
-    times = [seconds]
+    """Returns the best rate at the first size that always takes long enough."""
+    words, times = _FIRST_WORDS, list[float]()
     while len(times) < 2 or (sum(times) < _ENOUGH_SECONDS and len(times) < _MOST_SAMPLES):
         times.append(_time_one(pair, buffer[:words], len(times)))
+        if times[-1] < _LONG_SECONDS and words < _MOST_WORDS:  # a longer time before it was only a stall
+            words, times = words * _GROWTH, []
     pair.send(np.zeros(2, np.int64), 1 - pair.rank)
     return buffer[:words].nbytes / min(times)
 

@@ -103,7 +103,7 @@ def rehearse(nics: int, rate: float, slowed: list[str]) -> Iterator[Row]:
 
 
 def _row(healthy: float, slowdown: float, floor: float, named: float | None) -> Row:
-    measured = f"{format_duration(slowdown * healthy)} a call, after {format_duration(healthy)} when healthy" + (
+    measured = f"{format_duration(slowdown * healthy)} a call, against {format_duration(healthy)} when healthy" + (
         f"; found after {format_duration(named)}" if named else ""
     )
     note = "" if named else "the agents have not named the NIC; if they cannot run, a job under `theseus run` says why"
