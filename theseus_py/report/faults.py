@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -82,11 +83,14 @@ class _Sweep:
         self.periods: list[Period] = []
         self._open: dict[tuple[str, str], Fault] = {}
         self._away: set[str] = set()
+        self._suspected: dict[tuple[str, str], list[float]] = defaultdict(list)
         self._now = 0.0
 
     def take(self, event: Event) -> None:
+        for nic in event.suspects:
+            self._suspected[nic].append(event.time)
         if event.what == "slow" and event.host:
-            self._advance(event.time if self._open else self._first_sign(event.time))
+            self._advance(event.time if self._open else self._first_sign(event))
             if not self._open:
                 self.periods.append(Period(self._now))
             if (event.host, event.nic) not in self._open:
@@ -105,6 +109,8 @@ class _Sweep:
                 fault.avoided = self.periods[-1].avoided = True
         elif event.what == "restored":
             self._close(self._meant_by(event), event.time, restored=True)
+            if not event.host:
+                self._suspected.clear()
 
     def note_absence(self, time: float, host: str, *, away: bool) -> None:
         """A NIC stays slow while its host is not in the job, but slows nothing."""
@@ -114,11 +120,12 @@ class _Sweep:
     def end_run(self, time: float) -> None:
         self._close(list(self._open.values()), time, restored=False)
 
-    def _first_sign(self, told: float) -> float:
-        """When the job began to avoid a NIC that was named at `told`."""
-        calm_since = self.periods[-1].end if self.periods else 0.0
-        place = bisect_right(self._switches, max(told - FINDING_SECONDS, calm_since))
-        return min([told, *self._switches[place : place + 1]])
+    def _first_sign(self, named: Event) -> float:
+        """When the agents first suspected the NIC that this event names, or the job began to avoid it."""
+        earliest = max(named.time - FINDING_SECONDS, self.periods[-1].end if self.periods else 0.0)
+        signs = self._switches, self._suspected[named.host, named.nic]
+        places = ((times, bisect_right(times, earliest)) for times in signs)
+        return min([named.time, *(times[place] for times, place in places if place < len(times))])
 
     def _meant_by(self, event: Event) -> list[Fault]:
         if event.nic:

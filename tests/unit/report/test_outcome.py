@@ -80,6 +80,16 @@ def test_a_conclusion_replaces_its_suspicions(tmp_path, later, stays):
     assert ("The network was slow" in summary.headline()) == stays
 
 
+@pytest.mark.parametrize(
+    ("later", "begin"),
+    [(slow(24, 0.1), 20), (slow(24, 0.1, "a", "eth0"), 24), ([*restored(22, "", ""), *slow(24, 0.1)], 24)],
+)
+def test_a_fault_begins_when_its_nic_was_first_suspected(tmp_path, later, begin):
+    suspicion = Event(BEGIN + 20, "network", "one of these two", suspects=(("a", "eth1"), ("b", "eth1")))
+    (fault,) = summary_of(tmp_path, [*START, suspicion, *later, END]).faults
+    assert fault.begin == BEGIN + begin
+
+
 def times(finding, count):
     return [found(finding, 10 + at, ("found", "cleared")[at % 2]) for at in range(2 * count)]
 
