@@ -66,10 +66,16 @@ def test_three_rounds_give_every_host_several_partners(hosts):
 
 
 def test_suspects_get_new_partners_that_are_no_suspects():
-    assert partners_for([0, 1], 5, {frozenset((0, 2))}) == [(0, 3), (1, 2)]
-    assert partners_for([0, 1, 2], 4, ()) == [(0, 3), (1, 2)]
-    assert partners_for([0], 4, (), unfit=[1, 2]) == [(0, 3)]
-    assert partners_for([0, 1], 2, {frozenset((0, 1))}) == [(0, 1)]
+    def all_fit(suspect, other):
+        return True
+
+    assert partners_for([0, 1], 5, {frozenset((0, 2))}, all_fit) == [(0, 3), (1, 2)]
+    assert partners_for([0, 1, 2], 4, (), all_fit) == [(0, 3), (1, 2)]
+    assert partners_for([0, 1], 2, {frozenset((0, 1))}, all_fit) == [(0, 1)]
+    assert partners_for([0, 1, 2], 5, (), lambda suspect, other: (suspect, other) in {(0, 4), (2, 3)}) == [
+        (0, 4),
+        (2, 3),
+    ]
 
 
 def test_nics_pair_by_subnet_then_by_name_then_in_order():

@@ -167,13 +167,14 @@ def _with_other_partners(state: State, transfers: Sequence[Transfer], met: set[f
     # All partners of a NIC may have lacked theirs. A rail that is mostly unmeasured is not meant to have any.
     rails = Counter(end.nic for end in measured)
     suspects = rates.suspects() | {end for end in working - measured if 2 * rails[end.nic] >= len(state.hosts)}
-    hosts, nics = {end.host for end in suspects}, {end.nic for end in suspects}
-    partners = partners_for(
-        [number for number, host in enumerate(state.hosts) if host.name in hosts],
-        len(state.hosts),
-        met,
-        [number for number, host in enumerate(state.hosts) if any(End(host.name, nic) not in working for nic in nics)],
-    )
+    hosts = {end.host for end in suspects}
+    numbers = [number for number, host in enumerate(state.hosts) if host.name in hosts]
+
+    def fits(suspect: int, other: int) -> bool:
+        pairs = _pairs(state, [(suspect, other)])
+        return any(ours.end in suspects and theirs.end in working for ours, theirs in pairs)
+
+    partners = partners_for(numbers, len(state.hosts), met, fits)
     met.update(map(frozenset, partners))
     return [pair for pair in _pairs(state, partners) if not suspects.isdisjoint(_ends(pair))]
 
@@ -205,7 +206,7 @@ def _run_rounds(state: State, unrouted: set[End]) -> tuple[list[Transfer], int]:
     # One bad result among thousands of pairs proves nothing.
     bad = NicRates(transfers, _faulty(state)).bad_paths()
     due = {_ends(pair): pair for each in rounds for pair in each if _ends(pair) in bad}
-    for _ in planned:
+    while due:
         run([due.pop(_ends(pair)) for pair in _without_shared_nics(list(due.values()))])
     return transfers, len(rounds)
 

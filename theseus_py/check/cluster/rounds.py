@@ -25,19 +25,22 @@ def matchings(hosts: int) -> list[list[tuple[int, int]]]:
 
 
 def partners_for(
-    suspects: Sequence[int], hosts: int, met: Collection[frozenset[int]], unfit: Collection[int] = ()
+    suspects: Sequence[int], hosts: int, met: Collection[frozenset[int]], fits: Callable[[int, int], bool]
 ) -> list[tuple[int, int]]:
-    """Gives each suspect a host that is none, if possible a new one that is not `unfit`.
-
-    Where these run out, suspects meet each other.
-    """
-    others = set(range(hosts)) - set(suspects)
-    free, pairs, waiting = sorted(others - set(unfit) or others), [], list(suspects)
+    """Gives each suspect a host that `fits` it, if possible a new one. Where others run out, suspects meet."""
+    free, pairs, waiting = sorted(set(range(hosts)) - set(suspects)), [], list(suspects)
     while waiting:
         suspect = waiting.pop(0)
-        if choices := free or waiting:
-            partner = next((each for each in choices if frozenset((suspect, each)) not in met), choices[0])
-            choices.remove(partner)
+        choices = (
+            (group, each)
+            for group in (free, waiting)
+            for is_known in (False, True)
+            for each in group
+            if (frozenset((suspect, each)) in met) == is_known and fits(suspect, each)
+        )
+        if choice := next(choices, None):
+            group, partner = choice
+            group.remove(partner)
             pairs.append((suspect, partner))
     return pairs
 
