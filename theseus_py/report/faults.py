@@ -21,6 +21,7 @@ FINDING_SECONDS = 30.0
 class Fault:
     """One time that a NIC was slow. An empty `nic` stands for all of its host's.
 
+    named: when the agents named the NIC; `begin` is its first sign
     health: the latest; None: never measured
     healed: when plans first avoided it with a measured gain
     avoided: traffic was steered away from it without such a measurement
@@ -31,6 +32,7 @@ class Fault:
     host: str
     nic: str
     begin: float
+    named: float
     end: float = 0.0
     health: float | None = None
     healed: float | None = None
@@ -94,7 +96,7 @@ class _Sweep:
             if not self._open:
                 self.periods.append(Period(self._now))
             if (event.host, event.nic) not in self._open:
-                self.faults.append(Fault(event.host, event.nic, self._now))
+                self.faults.append(Fault(event.host, event.nic, self._now, event.time))
                 self._open[event.host, event.nic] = self.faults[-1]
             if event.health is not None:
                 self._open[event.host, event.nic].health = event.health

@@ -90,6 +90,12 @@ def test_a_fault_begins_when_its_nic_was_first_suspected(tmp_path, later, begin)
     assert fault.begin == BEGIN + begin
 
 
+def test_other_traffic_that_is_seen_right_after_the_naming_explains_a_long_suspected_nic(tmp_path):
+    suspicion = Event(BEGIN + 20, "network", "perhaps", suspects=(("b", "eth1"),))
+    (fault,) = summary_of(tmp_path, [*START, suspicion, *slow(28, 0.4), found(SHARED, 29), End(BEGIN + 50)]).faults
+    assert fault.shared
+
+
 def times(finding, count):
     return [found(finding, 10 + at, ("found", "cleared")[at % 2]) for at in range(2 * count)]
 
