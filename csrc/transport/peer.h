@@ -52,8 +52,8 @@ struct Peer {
   std::string job_setting;              // THESEUS_JOB_ID
   bool job_is_given = false;            // the user has chosen that name, and it is not to merge with another
   bool job_has_begun = false;           // an earlier communicator has that name
-  Id128 process;                        // random, one per process
   int32_t pid = 0;                      // means nothing outside `pid_namespace`
+  Id128 process;                        // random, one per process
   uint64_t pid_namespace = 0;           // its inode; 0: unknown
   std::string unix_name;                // its ProcessServer's Unix listener
   std::vector<Address> server;          // its ProcessServer's addresses
