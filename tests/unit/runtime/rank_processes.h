@@ -44,7 +44,8 @@ inline pid_t spawn_rank(const UniqueId& id, int rank, const std::array<int, 2>& 
   std::string filter = std::string("--gtest_filter=") + test.test_suite_name() + "." + test.name();
   std::string program = "/proc/self/exe", brief = "--gtest_brief=1";
   std::string rank_variable = "RANK_OF_TEST=" + std::to_string(rank), id_variable = "ID_OF_TEST=" + to_hex(id);
-  char* arguments[] = {program.data(), filter.data(), brief.data(), nullptr};
+  std::string no_report = "--gtest_output=";  // under GTEST_OUTPUT, all ranks would write the same file
+  char* arguments[] = {program.data(), filter.data(), brief.data(), no_report.data(), nullptr};
   std::vector<char*> environment{rank_variable.data(), id_variable.data()};
   for (char** variable = environ; *variable != nullptr; ++variable) environment.push_back(*variable);
   environment.push_back(nullptr);
