@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import random
 import socket
 import sys
 import traceback
@@ -65,7 +66,11 @@ class Layout:
 def free_port() -> int:
     """A TCP port of 127.0.0.1 that was free a moment ago."""
     with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
+        # Below the ephemeral ports, any of which a new connection may take before the caller binds it.
+        try:
+            listener.bind(("127.0.0.1", random.SystemRandom().randrange(10000, 20000)))
+        except OSError:
+            listener.bind(("127.0.0.1", 0))
         port: int = listener.getsockname()[1]
         return port
 
