@@ -147,7 +147,10 @@ def test_the_status_of_a_large_job_in_trouble_fits_a_screen_and_begins_with_that
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "job train on host alpha: needs attention" and "fault: NIC eth0 of node0" in lines[1]
     assert sum(1 + (len(line) - 1) // 80 for line in lines) <= 24
-    assert all(any(part in line for line in lines) for part in ("56 more", "on host beta", "250 ms a step", "/r/train"))
+    assert all(
+        any(part in line for line in lines)
+        for part in ("56 more", "leader is on host beta", "250 ms a step", "/r/train")
+    )
 
 
 def test_sizes_and_times_as_people_write_them() -> None:
