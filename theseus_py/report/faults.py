@@ -86,6 +86,7 @@ class _Sweep:
         self._open: dict[tuple[str, str], Fault] = {}
         self._away: set[str] = set()
         self._suspected: dict[tuple[str, str], list[float]] = defaultdict(list)
+        self._run_begin = 0.0
         self._now = 0.0
 
     def take(self, event: Event) -> None:
@@ -121,10 +122,11 @@ class _Sweep:
 
     def end_run(self, time: float) -> None:
         self._close(list(self._open.values()), time, restored=False)
+        self._run_begin = time
 
     def _first_sign(self, named: Event) -> float:
         """When the agents first suspected the NIC that this event names, or the job began to avoid it."""
-        earliest = max(named.time - FINDING_SECONDS, self.periods[-1].end if self.periods else 0.0)
+        earliest = max(named.time - FINDING_SECONDS, self._run_begin, self.periods[-1].end if self.periods else 0.0)
         signs = self._switches, self._suspected[named.host, named.nic]
         places = ((times, bisect_right(times, earliest)) for times in signs)
         return min([named.time, *(times[place] for times, place in places if place < len(times))])

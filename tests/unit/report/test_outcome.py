@@ -90,6 +90,14 @@ def test_a_fault_begins_when_its_nic_was_first_suspected(tmp_path, later, begin)
     assert fault.begin == BEGIN + begin
 
 
+def test_a_suspicion_of_the_run_before_does_not_date_a_fault(tmp_path):
+    suspicion = Event(BEGIN + 20, "network", "perhaps", suspects=(("b", "eth1"),))
+    second_run = [replace(line, time=BEGIN + 25) for line in opening()]
+    lines = [*START, suspicion, End(BEGIN + 22), *second_run, *slow(28, 0.1), END]
+    (fault,) = summary_of(tmp_path, lines).faults
+    assert fault.begin == BEGIN + 28
+
+
 def test_other_traffic_that_is_seen_right_after_the_naming_explains_a_long_suspected_nic(tmp_path):
     suspicion = Event(BEGIN + 20, "network", "perhaps", suspects=(("b", "eth1"),))
     (fault,) = summary_of(tmp_path, [*START, suspicion, *slow(28, 0.4), found(SHARED, 29), End(BEGIN + 50)]).faults
