@@ -27,8 +27,6 @@ namespace theseus::nccl_net {
 inline constexpr int kSender = 0;
 inline constexpr int kReceiver = 1;
 
-// For how long Linux retransmits by default, and so the outage that NCCL's sockets survive.
-inline constexpr double kTcpRetrySeconds = 925;
 // For how long NCCL tries to connect if every try ends with this errno. 0: none has ended yet.
 double seconds_to_connect(int error);
 

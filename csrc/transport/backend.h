@@ -28,6 +28,9 @@ namespace theseus {
 using RailAddress = std::string;
 inline constexpr size_t kMaxRailAddressBytes = 128;  // the size of an NCCL net plugin's handle
 
+// For how long Linux retransmits by default, and so the outage that plain sockets, such as NCCL's, survive.
+inline constexpr double kTcpRetrySeconds = 925;
+
 // One direction between two ranks, on one rail and channel.
 struct Route {
   int peer = -1;

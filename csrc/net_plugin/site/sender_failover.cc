@@ -3,6 +3,7 @@
 // A send also waits when its receiver is late. So a sender that waits asks for reports, and counts only those that show
 // the receiver waiting for the same message.
 #include "net_plugin/site/sender.h"
+#include "transport/backend.h"
 
 namespace theseus::nccl_net::site {
 namespace {

@@ -23,7 +23,7 @@ constexpr uint8_t kClosed = 7;        // TCP_CLOSE, whose header clashes with li
 constexpr int kTcpRtoMaxOption = 44;  // TCP_RTO_MAX_MS
 constexpr int kShortRtoMaxMs = 1000;  // as set_data_options() leaves it
 constexpr int kUsualRtoMaxMs = 120'000;
-constexpr int kUsualRetryMs = 925'000;         // how long Linux retransmits on an open socket
+constexpr int kUsualRetryMs = static_cast<int>(1000 * kTcpRetrySeconds);
 constexpr uint32_t kPromptAnswerUs = 200'000;  // behind a longer queue, large packets may only be slow
 // Both take about 6 s, which is longer than a connection that is replaced lives.
 constexpr int kRetriesOfKeptConnection = 7;
