@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections import defaultdict
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +14,7 @@ from theseus_py.check.cluster.judges.cabling import judge_cables, judge_paths
 from theseus_py.check.cluster.judges.equipment import judge_equipment
 from theseus_py.check.cluster.judges.gpus import slow_gpus, usual_rates
 from theseus_py.check.cluster.judges.rates import NicRates
+from theseus_py.check.cluster.nic_steps import _with_other_partners
 from theseus_py.check.cluster.rounds import matchings, nic_pairs, partners_for
 
 NICS = ("eth0", "eth1", "eth2")
@@ -76,6 +78,20 @@ def test_suspects_get_new_partners_that_are_no_suspects():
         (0, 4),
         (2, 3),
     ]
+
+
+def test_a_suspect_that_no_host_fits_can_be_the_partner_of_another():
+    assert partners_for([0, 1], 2, (), lambda suspect, other: suspect == 1) == [(1, 0)]
+
+
+def test_a_slow_nic_is_measured_again_with_a_working_nic_of_another_name():
+    hosts = [Host(f"h{n}", [n], nics=[Nic(f"eth{n}", subnet="1", is_down=n == 1)]) for n in range(6)]
+    ends = [End(host.name, host.nics[0].name) for host in hosts]
+    rates = {(0, 2): 1.0, (2, 3): 10.0, (4, 5): 10.0}
+    transfers = [Transfer(ends[a], ends[b], rate) for pair, rate in rates.items() for a, b in (pair, pair[::-1])]
+    state = SimpleNamespace(hosts=hosts, result=SimpleNamespace(faults=[]))
+    ((slow, partner),) = _with_other_partners(state, transfers, set(map(frozenset, rates)))
+    assert (slow.end, partner.end) == (ends[0], ends[3])
 
 
 def test_nics_pair_by_subnet_then_by_name_then_in_order():

@@ -31,18 +31,21 @@ def partners_for(
     free, pairs, waiting = sorted(set(range(hosts)) - set(suspects)), [], list(suspects)
     while waiting:
         suspect = waiting.pop(0)
-        choices = (
-            (group, each)
-            for group in (free, waiting)
-            for is_known in (False, True)
-            for each in group
-            if (frozenset((suspect, each)) in met) == is_known and fits(suspect, each)
-        )
-        if choice := next(choices, None):
-            group, partner = choice
-            group.remove(partner)
-            pairs.append((suspect, partner))
+        for group in (free, waiting):
+            if (partner := _partner_among(group, suspect, met, fits)) is not None:
+                group.remove(partner)
+                pairs.append((suspect, partner))
+                break
+        else:
+            free.append(suspect)  # it may still fit a later suspect
     return pairs
+
+
+def _partner_among(
+    hosts: Sequence[int], suspect: int, met: Collection[frozenset[int]], fits: Callable[[int, int], bool]
+) -> int | None:
+    new_first = sorted(hosts, key=lambda each: frozenset((suspect, each)) in met)
+    return next((each for each in new_first if fits(suspect, each)), None)
 
 
 def nic_pairs(ours: Sequence[Nic], theirs: Sequence[Nic]) -> list[tuple[Nic, Nic]]:
