@@ -82,7 +82,7 @@ def _mark_shared(faults: Sequence[Fault], episodes: Sequence[Episode]) -> None:
             shared[each.finding.host, each.finding.nic].append(each)
     for fault in faults:
         margin, its = min(FINDING_SECONDS, (fault.end - fault.begin) / 4), shared[fault.host, fault.nic]
-        begun = bisect_right(its, fault.named + margin, key=lambda each: each.begin)
+        begun = bisect_right(its, min(fault.named + margin, fault.end), key=lambda each: each.begin)
         fault.shared = fault.health != 0 and begun > 0 and its[begun - 1].end >= fault.end - margin
 
 

@@ -104,6 +104,13 @@ def test_other_traffic_that_is_seen_right_after_the_naming_explains_a_long_suspe
     assert fault.shared
 
 
+def test_other_traffic_that_begins_after_a_fault_does_not_explain_it(tmp_path):
+    suspicion = Event(BEGIN + 20, "network", "perhaps", suspects=(("b", "eth1"),))
+    lines = [*START, suspicion, *slow(48, 0.4), *restored(52), found(SHARED, 54), End(BEGIN + 70)]
+    (fault,) = summary_of(tmp_path, lines).faults
+    assert not fault.shared
+
+
 def times(finding, count):
     return [found(finding, 10 + at, ("found", "cleared")[at % 2]) for at in range(2 * count)]
 
