@@ -9,7 +9,6 @@ import ctypes
 import importlib
 import os
 import platform
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -18,6 +17,7 @@ import numpy as np
 
 import theseus_py
 from theseus_py.errors import InvalidArgument
+from theseus_py.spawn import free_port
 
 RANKS = 2
 
@@ -53,9 +53,7 @@ def run_rank() -> None:
 
 def launch(prefix: list[str]) -> int:
     """Starts the ranks as torchrun would, and returns 0 if all succeed."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    job = {**os.environ, "WORLD_SIZE": str(RANKS), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+    job = {**os.environ, "WORLD_SIZE": str(RANKS), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
     command = [*prefix, sys.executable, __file__]
     ranks = [subprocess.Popen(command, env={**job, "RANK": str(rank)}) for rank in range(RANKS)]
     try:

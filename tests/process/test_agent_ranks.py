@@ -6,7 +6,6 @@ import json
 import os
 import secrets
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -18,6 +17,7 @@ from process.agents import attribute, eventually, kill_agents, statuses_of, upda
 
 from theseus_py import AGENT_COMMAND
 from theseus_py.agent.client import AgentConnection, find
+from theseus_py.spawn import free_port
 
 _RANK = """
 import json, os, pathlib, sys, time
@@ -102,8 +102,7 @@ class Job:
     def __init__(self, folder: Path, program: str = _RANK) -> None:
         self.folder, self._program = folder, program
         self.name = f"job-{secrets.token_hex(4)}"
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1]
+        port = free_port()
         self.ranks = [self._start(rank, port) for rank in range(2)]
 
     def _start(self, rank: int, port: int) -> subprocess.Popen[bytes]:

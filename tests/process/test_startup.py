@@ -18,15 +18,11 @@ from process.agents import WAIT_LIMIT, eventually
 
 from theseus_py import AGENT_COMMAND
 from theseus_py.agent.client import find
+from theseus_py.spawn import free_port
 
 Rank = subprocess.Popen[str]
 Start = Callable[..., Rank]
 BOTH_WAYS = pytest.mark.parametrize("way", ["by_comm_id", "by_launcher"])
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 @pytest.fixture

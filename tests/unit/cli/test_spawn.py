@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
+import random
+import socket
 import subprocess
 import sys
 import time
 
 import pytest
 
-from theseus_py.spawn import Layout, RankFailed, Report, rank_environment, spawn
+from theseus_py.spawn import Layout, RankFailed, Report, free_port, rank_environment, spawn
 
 PYTHON = [sys.executable, "-c"]
 
@@ -140,3 +142,16 @@ def test_ranks_die_with_their_parent() -> None:
 def test_a_missing_program_is_named() -> None:
     with pytest.raises(RankFailed, match="cannot start no-such-program"):
         spawn(["no-such-program"], Layout(2), timeout=10)
+
+
+def test_a_free_port_is_below_the_usual_ephemeral_range():
+    ports = [free_port() for _ in range(20)]
+    # One that is in use falls back to the kernel's choice.
+    assert sum(port < 32768 for port in ports) >= 15
+
+
+def test_a_port_that_is_taken_is_not_called_free(monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        monkeypatch.setattr(random.SystemRandom, "randrange", lambda *_: port)
+        assert free_port() not in (0, port)
