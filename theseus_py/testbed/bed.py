@@ -37,7 +37,9 @@ def missing(*, priorities: bool = True) -> list[str]:
     reason = _trial(_PROBE if priorities else _PLAIN_PROBE)
     if reason is None:
         return []
-    return (missing(priorities=False) or [f"strict priorities (the rest works): {reason}"]) if priorities else [reason]
+    if not priorities:
+        return [reason]
+    return missing(priorities=False) or [f"strict priorities (the rest works): {reason}"]
 
 
 def _trial(shape: Shape) -> str | None:
