@@ -5,15 +5,18 @@
 #include <string_view>
 
 #include "base/os/interrupt.h"
+#include "bootstrap/control/departures.h"
 
 namespace theseus::pg {
 
 // A failure that another rank has seen arrives as text alone, so its kind is read from the text.
 std::string with_gloo_phrase(const Status& status) {
   const std::string& message = status.message();
+  const std::string_view own = std::string_view(message).substr(0, message.find(kEarlierFailure));
   const auto says = [&](std::initializer_list<std::string_view> phrases) {
-    return status.code() == Code::RemoteError &&
-           std::ranges::any_of(phrases, [&](std::string_view each) { return message.find(each) != std::string::npos; });
+    return status.code() == Code::RemoteError && std::ranges::any_of(phrases, [&](std::string_view each) {
+             return own.find(each) != std::string_view::npos;
+           });
   };
   // A monitored barrier has gloo's wording already.
   if (says({"monitoredBarrier"})) return message;

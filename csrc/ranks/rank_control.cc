@@ -133,11 +133,12 @@ void RankControl::announce(const Departure& departure) {
   monitor_->leave(departure);
 }
 
-void RankControl::announce_exit(int exit_status) {
+void RankControl::announce_exit(int exit_status, const Status& earlier) {
   if (monitor_ == nullptr) return;
-  const Departure departure{exit_status == 0 ? Departure::Kind::Orderly : Departure::Kind::Abnormal,
-                            own_rank_name(team_.rank) + " exited with status " + std::to_string(exit_status) +
-                                " without destroying its communicator"};
+  Departure departure{exit_status == 0 ? Departure::Kind::Orderly : Departure::Kind::Abnormal,
+                      own_rank_name(team_.rank) + " exited with status " + std::to_string(exit_status) +
+                          " without destroying its communicator"};
+  if (!earlier.ok() && !state_.failed()) departure.message.append(kEarlierFailure).append(earlier.message());
   ProcessServer::get().value()->loop().run([&] {
     plane_->announce_exit(departure);
     monitor_->announce_exit(departure);

@@ -62,7 +62,8 @@ class RankControl {
   // `how` continues this rank's name: "destroyed its communicator". The first departure counts.
   void announce_departure(Departure::Kind kind, const std::string& how);
   // Sets the departure that the others get when this process ends. Only in phase Ready.
-  void announce_exit(int exit_status);
+  // `earlier`: the failure of another communicator of the process, or ok.
+  void announce_exit(int exit_status, const Status& earlier);
   // Tells the hub which collective this rank has long waited in, so that it finds ranks that wait in different calls.
   // Null: the wait is over.
   void report_waiting(const SignatureTag* tag);

@@ -50,6 +50,22 @@ Status deliver_last_messages(const Communicator::Impl& impl) {
   return !delivered.ok() && impl.state.failed() ? impl.state.failure() : delivered;
 }
 
+// Null unless the communicator is this process's own, and ready. The caller holds the lock of the live handles.
+Communicator::Impl* ready_impl(const void* handle) {
+  Communicator::Impl& impl = Communicator::Impl::of(*static_cast<Communicator*>(const_cast<void*>(handle)));
+  return impl.state.stamp().inherited() || impl.state.phase() != Phase::Ready ? nullptr : &impl;
+}
+
+// A program usually ends when one of its groups fails, and the peers of its other groups would only learn of the exit.
+Status a_remote_failure() {
+  for (const void* handle : live().handles) {
+    const Communicator::Impl* impl = ready_impl(handle);
+    if (impl == nullptr || !impl->state.failed()) continue;
+    if (Status failure = impl->state.failure(); failure.code() == Code::RemoteError) return failure;
+  }
+  return {};
+}
+
 // Only sets how the ranks will have ended. They leave when their connections close, so exit handlers and static
 // destructors that run later can still communicate.
 void announce_process_exit(int status, void* /*argument*/) {
@@ -58,14 +74,16 @@ void announce_process_exit(int status, void* /*argument*/) {
   for (const Deadline deadline = Deadline::after(1); !lock.try_lock(); sched_yield()) {
     if (deadline.expired()) return;
   }
+  const Status earlier = (status & 0xff) == 0 ? Status() : a_remote_failure();
   for (const void* handle : live().handles) {
-    Communicator::Impl& impl = Communicator::Impl::of(*static_cast<Communicator*>(const_cast<void*>(handle)));
-    if (impl.state.stamp().inherited() || impl.state.phase() != Phase::Ready) continue;
+    Communicator::Impl* ready = ready_impl(handle);
+    if (ready == nullptr) continue;
+    Communicator::Impl& impl = *ready;
     impl.engines.drain(Deadline::after(settings::heartbeat_timeout()));
     const Status delivered = (status & 0xff) == 0 ? deliver_last_messages(impl) : Status();
     if (!delivered.ok()) THESEUS_WARN(delivered.message());
     if (impl.engines.takes_gpu_memory()) impl.memory_kinds.flush();
-    impl.control.announce_exit(status & 0xff);
+    impl.control.announce_exit(status & 0xff, earlier);
   }
 }
 

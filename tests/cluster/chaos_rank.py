@@ -73,7 +73,7 @@ def errors_of_group(members: list[int]) -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        own, *other = str(error).partition("another group has failed")
+        own, *other = re.split("(another group has failed|another of its communicators)", str(error), maxsplit=1)
         own = re.sub(r"rank (\d+)", lambda found: f"rank {members[int(found[1])]}", own)
         raise RuntimeError("".join([own, *other])) from error
 

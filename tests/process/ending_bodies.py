@@ -104,6 +104,22 @@ def obey(rank: int, ranks: int) -> None:
     end(communicator, order["ending"])
 
 
+def exit_after_a_failure(rank: int, ranks: int, status: int) -> None:
+    """Rank 2 aborts its pair with rank 1, which then exits. Rank 0 waits for rank 1 in the communicator of all."""
+    everyone = join(rank, ranks)
+    pair = everyone.split(int(rank > 0), rank)
+    globals()["kept"] = everyone, pair
+    if rank == 0:
+        attempt(lambda: Rank(everyone).call("recv", 0, 1))
+    elif rank == 1:
+        attempt(lambda: Rank(pair).call("recv", 0, 1))
+        sys.exit(status)
+    else:
+        hear()
+        pair.abort()
+    hear()
+
+
 def give_up_a_send(rank: int, ranks: int) -> None:
     """Rank 0 passes a buffer by reference, is interrupted, and overwrites it; then rank 1 receives."""
     communicator = join(rank, ranks)

@@ -64,6 +64,17 @@ def end(rank: RankProcess, ending: str) -> None:
     await_ending(rank, ending)
 
 
+@pytest.mark.parametrize(("transport", "status"), [("shm", 1), ("tcp", 1), ("shm", 0)])
+def test_an_exit_with_an_error_quotes_the_failure_of_another_communicator(transport: str, status: int) -> None:
+    with start("exit_after_a_failure", 3, transport, status=status) as ranks:
+        ranks.wait_for("ready")
+        ranks[2].tell()
+        failure, told = (ranks[rank].wait_for("outcome")["message"] for rank in (1, 0))
+    assert "aborted its communicator" in failure
+    assert re.match(rf"rank 1 \(host .*?\) exited with status {status}", told), told
+    assert told.endswith(f"had failed: {failure}") == bool(status), told
+
+
 def check_late_ranks(transport: str, ending: str, leaver: int, environment: dict[str, str] | None = None) -> None:
     with start("send_and_end", 3, transport, environment, leaver=leaver, ending=ending) as ranks:
         ranks.wait_for("ready")

@@ -12,6 +12,7 @@
 #include <mutex>
 #include <optional>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "base/result.h"
@@ -21,6 +22,10 @@ namespace theseus {
 
 // A broken connection may be noticed before its rank's departure is. Errors wait this long for the better explanation.
 inline constexpr double kDepartureNoticeSeconds = 2;
+
+// In a departure's message, this begins the failure that may have made the rank exit.
+inline constexpr std::string_view kEarlierFailure =
+    "; another of its communicators, with other rank numbers, had failed: ";
 
 struct Departure {
   enum class Kind : uint8_t {
