@@ -2,21 +2,19 @@
 
 namespace theseus {
 
-Status CommState::failure() const {
-  const std::lock_guard lock(mutex_);
-  return failure_;
-}
+// Takes no lock, since exit() may come from a signal handler: failure_ does not change once failed_ is set.
+Status CommState::failure() const { return failed() ? failure_ : Status(); }
 
 // Here and in on_failure(), each side sets its flag before it reads the other's, so at least one runs the action.
 void CommState::set_failure(const Status& status) {
   {
     const std::lock_guard lock(mutex_);
-    if (failure_.ok()) {
+    if (!failed()) {
       failure_ = status;
       calls_.fail(status.message());
     }
+    failed_.store(true);
   }
-  failed_.store(true);
   if (has_action_.load()) action_();
 }
 

@@ -68,7 +68,7 @@ class CommState {
   std::atomic<double> timeout_{0};
   std::atomic<bool> has_action_{false};
   std::function<void()> action_;
-  mutable std::mutex mutex_;  // guards failure_
+  std::mutex mutex_;  // lets one thread set failure_
   Status failure_;
   CallRecorder calls_;
   CallRecorder side_calls_;

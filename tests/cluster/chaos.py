@@ -29,7 +29,7 @@ TURNS = 6  # two of each size
 BLAME_SECONDS = 3.0  # for which the lasting faults stay at least, so that the agents come to a verdict
 # PyTorch's store has a fixed port, and does not survive a reset.
 NOT_THE_STORE = "sport ge :32768 and dport ge :32768"
-QUOTED_FAILURE = r"rank (\d+) \([^)]*\) exited with status 1 .*? had failed: (.*?)( \(in gloo's words|$)"
+QUOTED_FAILURE = r"rank (\d+) \([^)]*\) exited with status 1 .*? had failed: (.*?)( \(in gloo|; another group|$)"
 
 
 class Network(Protocol):
@@ -189,13 +189,13 @@ class Chaos:
             assert "THESEUS_HEARTBEAT_TIMEOUT" in error, f"rank {rank} names no setting: {error}"
 
     def cause_of(self, rank: int) -> str:
-        """A rank's error. If it quotes the failure of another's group, then that, with the world's rank numbers."""
+        """A rank's error. Where it quotes the failure of another's group, that gets the world's rank numbers."""
         error = self.errors.get(rank, "none")
         if not (found := re.search(QUOTED_FAILURE, error)):
             return error
         original = self.errors[int(found[1])]
         assert re.sub(r"rank \d+", "rank", found[2]) in re.sub(r"rank \d+", "rank", original), (error, original)
-        return self.cause_of(int(found[1]))
+        return error[: found.start(2)] + self.cause_of(int(found[1]))
 
 
 def marks_of(agent: dict[str, Any]) -> list[str]:
