@@ -186,7 +186,7 @@ class Chaos:
             peers = {peer for peer in ranks if (peer // self.plan.ranks_per_host == host) != is_cut}
             error = self.cause_of(rank)
             assert peers & set(map(int, re.findall(r"rank (\d+)", error))), f"rank {rank} names no peer: {error}"
-            assert "THESEUS_HEARTBEAT_TIMEOUT" in error, f"rank {rank} names no setting: {error}"
+            assert "THESEUS_HEARTBEAT_TIMEOUT" in self.errors[rank], f"rank {rank} names no setting: {self.errors}"
 
     def cause_of(self, rank: int) -> str:
         """A rank's error. Where it quotes the failure of another's group, that gets the world's rank numbers."""
