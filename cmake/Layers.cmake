@@ -5,6 +5,9 @@
 set(THESEUS_LAYERS
   base drivers bootstrap kernels priority context schedule compiler transport select observe resource
   hot_swap ranks engines runtime process_group nccl_api net_plugin profiler net_check)
+# Each of these becomes a library or program of its own, and no other layer links it. Two of them define the same symbols
+# of NCCL's, and the linker takes a whole unit from an archive for any instance of a template that it still needs.
+set(THESEUS_TOP_LAYERS nccl_api net_plugin profiler net_check)
 # Beside them: on base alone, used by nobody but their own extension, and no part of libtheseus.so.0.
 set(THESEUS_SIDE_LAYERS flowsim leveller_shim)
 find_path(THESEUS_VERBS_INCLUDE infiniband/verbs.h)
@@ -54,8 +57,10 @@ endfunction()
 set(below "")
 foreach(layer IN LISTS THESEUS_LAYERS)
   theseus_layer(${layer} ${below})
-  # Highest first: a linker that reads archives once meets a caller before what it calls.
-  list(PREPEND below theseus_${layer})
+  if(NOT layer IN_LIST THESEUS_TOP_LAYERS)
+    # Highest first: a linker that reads archives once meets a caller before what it calls.
+    list(PREPEND below theseus_${layer})
+  endif()
 endforeach()
 foreach(layer IN LISTS THESEUS_SIDE_LAYERS)
   if(layer STREQUAL "leveller_shim" AND NOT THESEUS_VERBS_INCLUDE)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
+import googletest
 import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -21,6 +22,8 @@ LAYERS = [
     "bootstrap", "drivers", "base",
 ]
 # fmt: on
+# Each is a library or program of its own, which no other layer links.
+TOP_LAYERS = ["nccl_api", "net_plugin", "profiler", "net_check"]
 # Beside the layers: on base alone, included by nothing but their own bindings.
 SIDE_LAYERS = ["flowsim", "leveller_shim"]
 # The sub-folders of a layer, highest first; "." is the layer's own files. A file may include its own sub-folder and
@@ -71,6 +74,8 @@ def may_include(file: str, target: str) -> bool:
         return folder == below or file.startswith(f"bindings/{below}/")
     if folder in SIDE_LAYERS or any(file.startswith(f"bindings/{side}/") for side in SIDE_LAYERS):
         return below == "base"
+    if folder in TOP_LAYERS and below in TOP_LAYERS:
+        return folder == below
     return LAYERS.index(below) >= LAYERS.index(folder)
 
 
@@ -202,6 +207,19 @@ def test_cmake_links_the_same_layers() -> None:
     declared = dict(re.findall(r"set\((THESEUS_\w*LAYERS)\s+([\w\s]+)\)", text))
     assert declared["THESEUS_LAYERS"].split() == list(reversed(LAYERS))[:-1]
     assert declared["THESEUS_SIDE_LAYERS"].split() == SIDE_LAYERS
+    assert declared["THESEUS_TOP_LAYERS"].split() == TOP_LAYERS
+
+
+def test_no_program_links_two_top_layers() -> None:
+    """The two plugins define the same symbols, and whether a link that names both fails depends on the compiler."""
+    program = googletest.program_of(googletest.UNIT / "profiler")
+    manifest = program.parents[1] / "build.ninja"
+    if not (program.exists() and manifest.exists()):
+        pytest.skip("the C++ tests were not built with Ninja: make tests-build")
+    links = re.findall(r"^  LINK_LIBRARIES = (.*)$", manifest.read_text(), flags=re.MULTILINE)
+    tops = [[layer for layer in TOP_LAYERS if f"libtheseus_{layer}.a" in link] for link in links]
+    assert ["profiler"] in tops
+    assert [layers for layers in tops if len(layers) > 1] == []
 
 
 @pytest.mark.parametrize(
@@ -211,6 +229,7 @@ def test_cmake_links_the_same_layers() -> None:
         (layer_faults, {"base/a.h": "#include <bootstrap/b.h>", "bootstrap/b.h": ""}),
         (layer_faults, {"base/a.h": '#include "b.h"', "base/b.h": ""}),
         (layer_faults, {"attic/a.h": ""}),
+        (layer_faults, {"profiler/a.h": '#include "net_plugin/b.h"', "net_plugin/b.h": ""}),
         (layer_faults, {"flowsim/a.h": '#include "schedule/b.h"', "schedule/b.h": ""}),
         (layer_faults, {"runtime/a.h": '#include "flowsim/b.h"', "flowsim/b.h": ""}),
         (layer_faults, {"bindings/resccl/a.cc": '#include "flowsim/b.h"', "flowsim/b.h": ""}),
