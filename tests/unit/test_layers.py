@@ -215,7 +215,7 @@ def test_no_program_links_two_top_layers() -> None:
     program = googletest.program_of(googletest.UNIT / "profiler")
     manifest = program.parents[1] / "build.ninja"
     if not (program.exists() and manifest.exists()):
-        pytest.skip("the C++ tests were not built with Ninja: make tests-build")
+        pytest.skip("the C++ tests were not built with Ninja: run make tests-build")
     links = re.findall(r"^  LINK_LIBRARIES = (.*)$", manifest.read_text(), flags=re.MULTILINE)
     tops = [[layer for layer in TOP_LAYERS if f"libtheseus_{layer}.a" in link] for link in links]
     assert ["profiler"] in tops
