@@ -1,12 +1,12 @@
-# One static library theseus_<folder> for each folder of csrc/, linked to every layer below it.
+# One static library theseus_<folder> for each folder of csrc/, linked to every layer below it except the top layers.
 # tests/unit/test_layers.py holds the includes to the same order; the lists must stay equal.
 
 # Lowest layer first. bindings/ is no library: see Bindings.cmake.
 set(THESEUS_LAYERS
   base drivers bootstrap kernels priority context schedule compiler transport select observe resource
   hot_swap ranks engines runtime process_group nccl_api net_plugin profiler net_check)
-# Each of these becomes a library or program of its own, and no other layer links it. Two of them define the same symbols
-# of NCCL's, and the linker takes a whole unit from an archive for any instance of a template that it still needs.
+# Each of these becomes a library or program of its own, and no other layer links it. net_plugin and profiler both
+# define ncclProfiler_v*, and the linker may take a whole unit from an archive for one instance of a template.
 set(THESEUS_TOP_LAYERS nccl_api net_plugin profiler net_check)
 # Beside them: on base alone, used by nobody but their own extension, and no part of libtheseus.so.0.
 set(THESEUS_SIDE_LAYERS flowsim leveller_shim)

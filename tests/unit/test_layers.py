@@ -74,8 +74,6 @@ def may_include(file: str, target: str) -> bool:
         return folder == below or file.startswith(f"bindings/{below}/")
     if folder in SIDE_LAYERS or any(file.startswith(f"bindings/{side}/") for side in SIDE_LAYERS):
         return below == "base"
-    if folder in TOP_LAYERS and below in TOP_LAYERS:
-        return folder == below
     return LAYERS.index(below) >= LAYERS.index(folder)
 
 
@@ -93,6 +91,8 @@ def layer_faults(sources: Sources) -> Iterator[str]:
                     yield f'{file}: "{name}" is no file of csrc; ours are named from csrc, as in "base/result.h"'
             elif not may_include(file, target):
                 yield f"{file}: {folder} may not include {target}, which does not stand below it"
+            elif folder in TOP_LAYERS and target.split("/")[0] in set(TOP_LAYERS) - {folder}:
+                yield f"{file}: {folder} may not include {target}, because the top layers do not link each other"
 
 
 def include_graph(sources: Sources) -> dict[str, list[str]]:
