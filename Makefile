@@ -7,6 +7,8 @@ SHELL := /bin/bash
 MAKEFLAGS += --no-print-directory
 
 PYTHON ?= python3
+# For what has no build for the newest Python: torchft, and PyTorch before 2.15.
+OLD_PYTHON ?= python3.11
 VENV := .venv
 BIN := $(VENV)/bin
 BUILD := build
@@ -69,10 +71,10 @@ AARCH64_TESTS ?= kernels transport engines
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo demo-gpu demo-papers finetune test test-slow test-scenarios test-all test-torch test-past-bugs budgets real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs site wheel asan tsan sanitized sanitized-build clean distclean
+.PHONY: help demo demo-gpu demo-papers finetune test test-slow test-scenarios test-all test-torch test-torchft test-past-bugs budgets real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs site wheel asan tsan sanitized sanitized-build clean distclean
 
 help:  ## list the commands
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9%-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a job that heals itself
 	@$(BIN)/theseus demo
@@ -102,6 +104,14 @@ test-all:  ## all three with the full matrices
 
 test-torch: $(VENV)/.dev build  ## a short suite on releases of PyTorch, with both adapters; rewrites the guide's table (RELEASES="oldest newest")
 	@$(BIN)/python tests/torch/releases.py $(RELEASES) $(if $(PROGRAMS),--programs $(PROGRAMS))
+
+test-torchft: $(VENV)/.torchft build  ## example 9 and torchft's own tests; needs Python 3.13 or older, so try old-test-torchft
+	@$(PYTEST) tests/cluster/test_torchft.py $(PYTEST_ARGS)
+
+# The libraries in $(BUILD) serve both Pythons, and each has its own extensions.
+old-%:  ## run another target with OLD_PYTHON, in an environment of its own, as in make old-test-torch
+	@command -v $(OLD_PYTHON) >/dev/null || { echo "$(OLD_PYTHON) is missing: install it, or name another with OLD_PYTHON=..."; exit 1; }
+	@$(MAKE) PYTHON=$(OLD_PYTHON) VENV=$(BUILD)/old-venv $*
 
 test-past-bugs: real-nccl  ## put past bugs back into a copy, one at a time, and check that CI's tests find each
 	@$(BIN)/python tests/past_bugs/check.py $(BUGS)
@@ -219,7 +229,7 @@ docs: $(VENV)/.dev build  ## regenerate the reference pages from the code
 site: $(SITE_VENV)/.made  ## build the manual into build/site/index.html; a broken link is an error
 	@$(SITE_VENV)/bin/sphinx-build --quiet --fresh-env --fail-on-warning --keep-going --conf-dir docs --doctree-dir $(BUILD)/doctrees . $(BUILD)/site
 
-wheel: $(WHEEL_VENV)/.made  ## build manylinux wheels into dist/; needs micromamba (WHEEL_PYTHONS="3.11 newest")
+wheel: $(WHEEL_VENV)/.made  ## build manylinux wheels into dist/; needs micromamba (WHEEL_PYTHONS="3.12 newest")
 	@PATH="$(CURDIR)/$(WHEEL_VENV)/bin:$$PATH" THESEUS_JOBS=$(JOBS) $(WHEEL_VENV)/bin/python -m wheels.build $(WHEEL_PYTHONS)
 
 test-wheel: $(WHEEL_VENV)/.made  ## check the wheels in dist/: their symbols, a small job, theseus check, and fine-tuning on the newest torch
@@ -257,8 +267,8 @@ distclean: clean  ## remove .venv as well
 # --- The environment, in steps of growing size, each marked by a stamp file.
 
 $(VENV)/.tools: constraints.txt
-	@[ -x $(BIN)/python ] || { echo "making .venv"; $(PYTHON) -m venv $(VENV); }
-	@$(BIN)/python -c 'import sys; sys.exit(sys.version_info < (3, 10) and "Python 3.10 or newer is needed: make PYTHON=python3.11 ...")'
+	@[ -x $(BIN)/python ] || { echo "making $(VENV)"; $(PYTHON) -m venv $(VENV); }
+	@$(BIN)/python -c 'import sys; sys.exit(sys.version_info < (3, 10) and "Python 3.10 or newer is needed: make PYTHON=python3.15 ...")'
 	@echo "installing the build tools"
 	@$(call pip_install,setuptools pybind11 cmake ninja)
 	@touch $@
@@ -273,9 +283,16 @@ $(VENV)/.finetune: $(VENV)/.demo
 	@$(call pip_install,--no-build-isolation -e '.[finetune]')
 	@touch $@
 
+# lz4 comes first: where it has no wheel, as for Python 3.15, pip compiles it, and must fetch its build tools for that.
 $(VENV)/.dev: $(VENV)/.demo
 	@echo "installing the test and lint tools"
-	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)bench$(comma)testbed$(comma)finetune$(comma)torchft$(comma)dev]')
+	@$(call pip_install,lz4)
+	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)bench$(comma)testbed$(comma)finetune$(comma)dev]')
+	@touch $@
+
+$(VENV)/.torchft: $(VENV)/.dev
+	@echo "installing torchft"
+	@$(call pip_install,--no-build-isolation -e '.[torchft]')
 	@touch $@
 
 $(SITE_VENV)/.made: docs/requirements.txt

@@ -1,7 +1,7 @@
 # Theseus and PyTorch, which brings CUDA's libraries and NCCL. From the root of the repository:
 #   docker build --file examples/deploy/Dockerfile --tag theseus:0.2.0 .
 # The base image has the C++ compiler that the build and the torch adapter need.
-FROM python:3.12-bookworm
+FROM python:3.15-bookworm
 
 # Debian replaces the versions of its packages, so pins would break the build.
 # hadolint ignore=DL3008
