@@ -38,7 +38,7 @@ LIBRARIES = (
 )
 # Parts of libstdc++ with state that a process must have once: exceptions in flight, locales, streams, error categories.
 SINGLE = ("__cxa_get_globals", "__gxx_personality_v0", "_ZNSt6locale7classicEv", "_ZSt4cerr", "_ZNSt3_V216generic_cat")
-FINETUNE_PYTHON = "3.11"
+FINETUNE_PYTHON = "3.15"
 FINETUNE_STEPS = 12
 
 

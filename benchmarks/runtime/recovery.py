@@ -67,14 +67,14 @@ def growth(job: Job, deaths: int) -> dict[str, float]:
 def chosen_interface(wanted: str | None) -> str:
     """Imports all that the ranks need, so that they inherit it."""
     if importlib.util.find_spec("torch") is None:
-        sys.exit("torch is missing: pip install '.[torchft]'")
+        sys.exit("torch is missing: pip install '.[torch]'")
     has_reconfigure = hasattr(importlib.import_module("torch.distributed"), "_reconfigure")
     interface = wanted or ("reconfigure" if has_reconfigure else "torchft")
     if interface == "reconfigure" and not has_reconfigure:
         sys.exit("this torch has no reconfigure interface: install 2.14 or later, or use --interface torchft")
     if interface == "torchft":
         if importlib.util.find_spec("torchft") is None:
-            sys.exit("torchft is missing: pip install '.[torchft]'")
+            sys.exit("torchft is missing: pip install '.[torchft]', with Python 3.13 or older")
         importlib.import_module("theseus_py.torch.torchft")
     # Without reading a setting, which the ranks would inherit.
     importlib.import_module("theseus_py.torch.factory").compiled_file()

@@ -13,7 +13,7 @@ EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "09_torchft"
 @pytest.mark.timeout(600)
 @pytest.mark.slow
 def test_all_replicas_end_with_equal_weights(tmp_path, monkeypatch):
-    pytest.importorskip("torchft", reason="torchft is missing: pip install '.[torchft]'")
+    pytest.importorskip("torchft", reason="torchft is missing: run make old-test-torchft")
     monkeypatch.delenv("THESEUS_AGENT")
     save_tiny_model(tmp_path / "model")
     options = ["--model", tmp_path / "model", "--output", tmp_path, "--rate", "30mbit", "--steps", "30"]
@@ -28,7 +28,7 @@ def test_all_replicas_end_with_equal_weights(tmp_path, monkeypatch):
 @pytest.mark.timeout(900)
 @pytest.mark.exhaustive
 def test_the_process_group_tests_of_torchft_pass_in_place_of_gloo(tmp_path, monkeypatch):
-    pytest.importorskip("torchft", reason="torchft is missing: pip install '.[torchft]'")
+    pytest.importorskip("torchft", reason="torchft is missing: run make old-test-torchft")
     monkeypatch.delenv("THESEUS_AGENT")
     monkeypatch.setenv("THESEUS_REPLACE_GLOO", "1")
     command = [sys.executable, "-m", "unittest", "torchft.process_group_test"]

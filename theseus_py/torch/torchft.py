@@ -19,7 +19,8 @@ try:
 except ModuleNotFoundError as error:
     if error.name != "torchft":
         raise
-    raise ModuleNotFoundError("torchft is missing: pip install '.[torchft]'", name="torchft") from None
+    advice = "pip install '.[torchft]', with Python 3.13 or older"
+    raise ModuleNotFoundError(f"torchft is missing: {advice}", name="torchft") from None
 
 __all__ = ["ProcessGroupTheseus"]
 
