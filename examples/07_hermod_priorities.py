@@ -1,6 +1,6 @@
 """Let Hermod tag a mixture-of-experts model, so that its all-to-alls go before its gradients."""
 
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 import hermod.torch
 
 dist.init_process_group("theseus")
-experts = dist.new_group()  # here, the experts are spread over all ranks
+experts = cast(dist.ProcessGroup, dist.new_group())  # here, the experts are spread over all ranks
 hermod.bind(experts, "ep")
 tags: list[hermod.Coflow] = []
 

@@ -1,14 +1,31 @@
-"""Keeps the old import path of a moved module working."""
+"""Keeps released interfaces as they were: the import path of a moved module, and the signature of an enum."""
 
 from __future__ import annotations
 
+import enum
 import importlib
 import sys
 from collections.abc import Mapping
 from importlib.machinery import ModuleSpec
 from types import ModuleType
+from typing import TYPE_CHECKING
 
-__all__ = ["alias_modules"]
+if TYPE_CHECKING:
+    from inspect import Signature
+
+__all__ = ["IntEnum", "alias_modules"]
+
+
+class _NamedParameters(enum.EnumMeta):
+    @property
+    def __signature__(cls) -> Signature:
+        import inspect  # slow to import, and only a caller that has it already gets here
+
+        return inspect.signature(cls.__call__)
+
+
+class IntEnum(enum.IntEnum, metaclass=_NamedParameters):
+    """An IntEnum whose signature names its parameters. From 3.12 on, Python takes `value=` but reports `(*values)`."""
 
 
 class _AliasImporter:

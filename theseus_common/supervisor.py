@@ -105,7 +105,7 @@ class Supervisor:
         `capture` names the streams ("stdout", "stderr") whose lines go to `on_line` and to the child's `last_lines`.
         """
         options.setdefault("stdin", subprocess.DEVNULL)
-        child = self.add(lambda pipe: subprocess.Popen(command, **(options | dict.fromkeys(capture, pipe))), on_line)
+        child = self.add(lambda pipe: subprocess.Popen(command, **{**options, **dict.fromkeys(capture, pipe)}), on_line)
         child.session = bool(options.get("start_new_session"))
         return child
 

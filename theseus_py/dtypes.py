@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import importlib
-from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
+from theseus_common.aliases import IntEnum
 from theseus_common.collectives import COLLECTIVES, collective_named
 from theseus_py.errors import InvalidArgument
 
@@ -117,25 +117,24 @@ def numpy_dtype(dtype: Any) -> np.dtype[Any]:
     """Return the NumPy dtype for a dtype-like, a DataType or a name. bfloat16 and float8 need ml_dtypes."""
     import numpy as np
 
-    element: np.dtype[Any]
     if not isinstance(dtype, DataType):
         try:
-            element = np.dtype(dtype)
+            given: np.dtype[Any] = np.dtype(dtype)
         except TypeError:
             if not isinstance(dtype, str):
                 raise
         else:
-            return element
+            return given
     kind = data_type(dtype)
     if kind not in _ML_DTYPES:
-        element = np.dtype(kind.name.lower())
-        return element
+        own: np.dtype[Any] = np.dtype(kind.name.lower())
+        return own
     try:
         ml_dtypes = importlib.import_module("ml_dtypes")
     except ImportError:
         raise InvalidArgument(f"NumPy has no {_ML_DTYPES[kind]}: install the package ml_dtypes") from None
-    element = np.dtype(getattr(ml_dtypes, _ML_DTYPES[kind]))
-    return element
+    added: np.dtype[Any] = np.dtype(getattr(ml_dtypes, _ML_DTYPES[kind]))
+    return added
 
 
 def encode_scalar(value: float, dtype: DataType) -> bytes:

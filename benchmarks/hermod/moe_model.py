@@ -81,8 +81,8 @@ class Layer(nn.Module):
 
     def _travel(self, rows: torch.Tensor) -> torch.Tensor:
         """The computation that made the rows ends here: half of the layer's."""
-        travelled: torch.Tensor = _AllToAll.apply(  # type: ignore[no-untyped-call]
-            Busy.apply(rows, self._gpu, self._seconds / 2),  # type: ignore[no-untyped-call]
+        travelled: torch.Tensor = _AllToAll.apply(
+            Busy.apply(rows, self._gpu, self._seconds / 2),
             self._exchange,
             self.number,
         )

@@ -170,6 +170,7 @@ class Bucket:
         with self._rank.tag("dp", now, self._layer):
             work = dist.reduce_scatter_tensor(part, sent.view(-1), group=self._group, async_op=True)
         if now.micro_batch == self._rank.plan.micro_batches - 1:
+            assert work is not None
             # Works of one group end in order, so that all parts are there by then.
             self._updated = work.get_future().then(lambda _: self._update(now))
 

@@ -28,7 +28,7 @@ class Load:
     def counts(self, size: int, combine: bool) -> np.ndarray:
         """Returns elements by sender and receiver, where each rank dispatches `size` bytes, or gets them back."""
         row = np.rint(np.array(self.weights) / sum(self.weights) * size / ELEMENT_BYTES).astype(np.int64)
-        matrix = np.tile(row, (len(row), 1))
+        matrix: np.ndarray = np.tile(row, (len(row), 1))
         return matrix.T if combine else matrix
 
 

@@ -62,7 +62,7 @@ def collective(rank: Rank, comm: c_void_p, name: str, data: Array, result: Array
             return values
         if name == "AllGather":
             return np.concatenate([values[:block] + each for each in range(ranks)])
-        sums = values * ranks + sum(range(ranks))
+        sums: Array = values * ranks + sum(range(ranks))
         return sums if name == "AllReduce" else sums[rank.number * block :][:block]
 
     function = getattr(rank.nccl, "nccl" + name)

@@ -74,6 +74,13 @@ def compare(wrapper: str, groups: dict[str, dist.ProcessGroup], rounds: int) -> 
     return times
 
 
+def group_of_all(backend: str) -> dist.ProcessGroup:
+    """Returns a new group of all ranks."""
+    group = dist.new_group(backend=backend)
+    assert isinstance(group, dist.ProcessGroup)
+    return group
+
+
 def in_turns(wrapper: str, rounds: int, own: BinaryIO, other: BinaryIO) -> dict[str, dict[str, list[float]]]:
     """Takes each step after the same rank of another job has taken one. The two pass a byte through named pipes."""
     os.environ["DDP_DISABLE_COMM_MEM"] = "0" if wrapper == "DDP with shared buckets" else "1"
@@ -82,7 +89,7 @@ def in_turns(wrapper: str, rounds: int, own: BinaryIO, other: BinaryIO) -> dict[
     for _ in range(WARM_UP_ROUNDS + rounds):
         if not own.read(1):
             sys.exit("the other build's job has ended")
-        training = training or Training(wrapper, dist.new_group(backend="theseus"))
+        training = training or Training(wrapper, group_of_all("theseus"))
         seconds.append(training.step(torch.randn(TOKENS, 1, WIDTH, generator=data))["step"])
         other.write(b".")
     return {"theseus": {"step": seconds[WARM_UP_ROUNDS:]}}
@@ -109,7 +116,7 @@ def main() -> None:
     if job := os.environ.get("THESEUS_BENCH_TURN"):
         times = take_turns(Path(os.environ["THESEUS_BENCH_PIPES"]), int(job), int(sys.argv[2]), sys.argv[3:])
     else:
-        groups = {name: dist.new_group(backend=name) for name in BACKENDS}
+        groups = {name: group_of_all(name) for name in BACKENDS}
         times = {wrapper: compare(wrapper, groups, int(sys.argv[2])) for wrapper in sys.argv[3:]}
     if rank == 0:
         (folder / "times.json").write_text(json.dumps(times))

@@ -112,7 +112,7 @@ class _Graph:
         worst = self._seconds(inside, shares)
         place = 0
         while place < len(sinks):
-            remaining = iter(sinks[place:])
+            remaining = iter(sinks[place:].tolist())
             edges = tails, heads, np.concatenate([self.speeds, shares / worst])
             side = next(cuts_below((1 - 1e-7) / worst, edges, self.source, remaining), None)
             if side is None:

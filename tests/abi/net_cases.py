@@ -151,7 +151,7 @@ def gpu_memory(plugin: Plugin) -> None:
     On a detour its own NIC copies into it. While that card is dead, one other writes and flushes it: twice if
     all its lines end alike, as those of LL128 and a single line do.
     """
-    descriptor = os.memfd_create("gpu")
+    descriptor = c.CDLL(None).memfd_create(b"gpu", 0)  # conda-forge's Pythons lack os.memfd_create
     os.ftruncate(descriptor, 4096)
     memory = (c.c_char * 4096).from_buffer(mmap.mmap(descriptor, 4096))
     with connection(plugin, devices=(2, 2)) as (sender, receiver):

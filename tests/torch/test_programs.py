@@ -55,9 +55,11 @@ def run_ranks(tmp_path):
 def test_a_gloo_job_is_untouched(run_ranks):
     program = """
 join("cpu:gloo")
-print(dist.group.WORLD.name(), dist.Backend._plugins, "theseus_py._core" in sys.modules)
+makers = {plugin.creator_fn.__module__ for plugin in dist.Backend._plugins.values()}  # torch 2.16 lists its own there
+foreign = [module for module in makers if not module.startswith("torch.")]
+print(dist.group.WORLD.name(), foreign, "theseus_py._core" in sys.modules)
 """
-    assert run_ranks(program, 1, fresh=True) == [(0, "gloo {} False", "")]
+    assert run_ranks(program, 1, fresh=True) == [(0, "gloo [] False", "")]
 
 
 @pytest.mark.parametrize("debug", ["OFF", "DETAIL"])

@@ -121,7 +121,7 @@ def _evened(seconds: Floats, steps: Floats) -> Floats:
             starts.append(number)
             spent, done, least, most = more_seconds, more_steps, 0.0, math.inf
         least, most = max(least, (done - 1) / spent), min(most, (done + 1) / spent)
-    paces = np.add.reduceat(steps, starts) / np.add.reduceat(seconds, starts)
+    paces: Floats = np.add.reduceat(steps, starts) / np.add.reduceat(seconds, starts)
     return seconds * np.repeat(paces, np.diff([*starts, len(steps)]))
 
 

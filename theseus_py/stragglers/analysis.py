@@ -144,7 +144,8 @@ class Analysis:
         for sums, values in ((members.span, rows["span"]), (members.work, work), (members.excess, calls.excess)):
             np.add.at(sums, at, weight * values)
         np.add.at(members.sampled, at, rows["span"].astype(float))
-        amounts = np.stack([calls.weight, calls.weight * heads["bytes"], calls.weight * calls.transfer], axis=1)
+        weighted_bytes: Array = calls.weight * heads["bytes"]
+        amounts = np.stack([calls.weight, weighted_bytes, calls.weight * calls.transfer], axis=1)
         np.add.at(groups.traffic, (group, heads["collective"]), amounts)
         self._late += float((calls.weight * calls.late).sum())
 
@@ -173,7 +174,8 @@ class Analysis:
         members, delay = self._members, np.copy(calls.excess)
         few = np.flatnonzero(members.lags[at] & (calls.excess > _TINY))
         growth, seconds, tells = calls.growth(few)
-        delay[few] = np.maximum(growth, delay[few] * (1 - members.repeated[at[few]]))
+        unrepeated: Array = delay[few] * (1 - members.repeated[at[few]])
+        delay[few] = np.maximum(growth, unrepeated)
         # The span before a tiny call, such as that for the loss, rarely has the model's computation.
         count, size, _ = self._communicators.traffic[members.communicator[at[few]]].sum(axis=1).T
         tells &= calls.rows["bytes"][few] * count >= _TINY_CALL * size
@@ -208,7 +210,9 @@ class Analysis:
         level, is_mostly = members.level[own] / span[few], members.behind[own] > _MOSTLY * members.level[own]
         is_carried = excess > _MAGNIFIED * ratio * (busy - excess - level)
         lost = np.where(is_carried, np.minimum(rate * (1 - level), excess), excess)
-        slower = np.where(is_carried, rate, np.maximum(slowness[few], np.minimum(rate, excess / busy)))
+        capped: Array = np.minimum(rate, excess / busy)
+        at_least: Array = np.maximum(slowness[few], capped)
+        slower = np.where(is_carried, rate, at_least)
         slowness[few[is_mostly]], cost[few[is_mostly]] = slower[is_mostly], lost[is_mostly]
         is_first = is_carried & is_mostly & (members.repeated[own] == 0)
         np.minimum.at(members.cost, own[is_first], rate[is_first])  # its mean so far may be magnified
@@ -325,7 +329,8 @@ class Analysis:
         """Compares the stages by their median ranks, so that one slow rank makes no stage long."""
         staged = self._staged
         at = np.flatnonzero(staged.span > _NEWEST * self._seconds)
-        keys = np.sort(2 * staged.stage[at] + np.minimum(staged.work[at] / staged.span[at], 1))
+        work_share: Array = staged.work[at] / staged.span[at]
+        keys = np.sort(2 * staged.stage[at] + np.minimum(work_share, 1))
         staged.span *= 1 - _NEWEST
         staged.work *= 1 - _NEWEST
         self._worlds.idle += 1

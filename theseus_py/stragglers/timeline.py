@@ -108,7 +108,8 @@ class Timeline:
 
     def _add(self, calls: Array) -> None:
         first = max(0, len(self._begins) - _KEPT_INTERVALS)
-        begins = np.concatenate([self._begins[first:], np.maximum(calls["begin"], self._begins[first])])
+        new_begins: Array = np.maximum(calls["begin"], self._begins[first])
+        begins = np.concatenate([self._begins[first:], new_begins])
         ends = np.maximum(np.concatenate([self._ends[first:], calls["end"]]), begins)
         order = begins.argsort(kind="stable")
         begins, ends = begins[order], np.maximum.accumulate(ends[order])
@@ -119,7 +120,8 @@ class Timeline:
 
     def _waited_until(self, times: Array) -> Array:
         index = np.maximum(self._begins.searchsorted(times, "right") - 1, 0)
-        waited: Array = self._before[index] + np.maximum(np.minimum(times, self._ends[index]) - self._begins[index], 0)
+        until: Array = np.minimum(times, self._ends[index])
+        waited: Array = self._before[index] + np.maximum(until - self._begins[index], 0)
         return waited
 
     def _spans(self, calls: Array, rate: float) -> Array:
@@ -127,7 +129,7 @@ class Timeline:
         communicator = int(calls["communicator"][0])
         number, end, collective, waited_then, earlier = self._last.pop(communicator, (0, 0, 0, 0, [0.0, 0.0]))
         ends = np.maximum.accumulate(np.append(end, calls["end"]))
-        numbers = np.append(number, calls["number"]).astype(np.uint64)
+        numbers = np.concatenate(([number], calls["number"])).astype(np.uint64)
         waited = self._waited_until(ends)
         if end < self._begins[0]:
             waited[0] = waited_then
@@ -138,15 +140,18 @@ class Timeline:
         spans = ends[1:] - ends[:-1]
         rows["span"] = spans / 1e9
         rows["work"] = np.maximum(spans - waited[1:] + waited[:-1], 0) / 1e9 * (ends[:-1] > 0)
-        kinds = np.append(collective, calls["collective"])
+        kinds = np.concatenate(([collective], calls["collective"]))
         rows["is_first_gather"] = (kinds[1:] == ALL_GATHER) & (kinds[:-1] != ALL_GATHER)
         works = np.append(earlier, rows["work"] * (rows["is_first_gather"] == 0))  # no lead outlasts such a call
         self._last[communicator] = int(numbers[-1]), int(ends[-1]), int(kinds[-1]), int(waited[-1]), works[-2:].tolist()
         rows["earlier"][:, 0], rows["earlier"][:, 1] = works[:-2], works[1:-1]
-        rows["duration"] = np.minimum(ends[1:] - calls["begin"], spans) / 1e9  # the calls of a group share their time
+        elapsed: Array = ends[1:] - calls["begin"]
+        rows["duration"] = np.minimum(elapsed, spans) / 1e9  # the calls of a group share their time
         rows["is_partial"] = ends[:-1] < self._partial_until
-        rows["chance"] = np.minimum(np.maximum(rows["span"] * rate, (rate - _FEWEST_ROWS) / len(rows)), 1)
-        return rows[(rows["call"] < rows["chance"] * 2.0**64) & (ends[:-1] > 0)]
+        chance: Array = np.maximum(rows["span"] * rate, (rate - _FEWEST_ROWS) / len(rows))
+        rows["chance"] = np.minimum(chance, 1)
+        kept: NDArray[np.bool_] = (rows["call"] < rows["chance"] * 2.0**64) & (ends[:-1] > 0)
+        return rows[kept]
 
     def _stage_row(self, main: str, rank: int, ranks: int) -> Array:
         (begin, waited), self._staged = self._staged, (int(self._ends[-1]), self.waited)

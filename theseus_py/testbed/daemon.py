@@ -22,6 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from theseus_common.pidfd import open_process
 from theseus_py.testbed import kernel, wire
 from theseus_py.testbed.errors import TestbedError
 from theseus_py.testbed.shape import Shape
@@ -216,7 +217,7 @@ class TestbedDaemon:
         except (OSError, subprocess.SubprocessError) as error:
             raise TestbedError(f"cannot start {message['command'][0]}: {error}") from error
         client.processes[process.pid] = process
-        self._selector.register(kernel.open_process(process.pid), selectors.EVENT_READ, (client, process))
+        self._selector.register(open_process(process.pid), selectors.EVENT_READ, (client, process))
         return {"pid": process.pid}
 
     def _account(self, user: str | None) -> pwd.struct_passwd | None:

@@ -16,7 +16,6 @@ _CLONE_NEWPID = 0x20000000
 _CLONE_NEWNET = 0x40000000
 _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_REC, _MS_PRIVATE = 0x2, 0x4, 0x8, 0x4000, 0x40000
 _MS_BIND, _MNT_DETACH = 0x1000, 0x2
-_SYS_PIDFD_OPEN = 434  # on x86-64 and aarch64 alike
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -67,13 +66,6 @@ def inside(namespace: int, back: int) -> Iterator[None]:
         yield
     finally:
         enter(back)
-
-
-def open_process(pid: int) -> int:
-    """Returns a descriptor that becomes readable when the process exits. conda-forge's Pythons lack os.pidfd_open."""
-    descriptor: int = _libc.syscall(ctypes.c_long(_SYS_PIDFD_OPEN), ctypes.c_long(pid), ctypes.c_long(0))
-    _check(min(descriptor, 0), "a process cannot be watched (Linux 5.3 is needed)")
-    return descriptor
 
 
 def add_to_hosts_file(lines: str) -> bool:

@@ -72,7 +72,7 @@ class _Network(nn.Module):
 
     def forward(self, tokens: Tensor) -> Tensor:
         up, down = self.matrices
-        computed: Tensor = _Compute.apply(gelu(tokens @ up.T) @ down, self._seconds)  # type: ignore[no-untyped-call]
+        computed: Tensor = _Compute.apply(gelu(tokens @ up.T) @ down, self._seconds)
         return computed
 
 

@@ -36,6 +36,7 @@ from probe import lacking_features
 from programs import Program, Step, draw
 from signalling import hold_back, signal_in_wait
 
+from theseus_common.pidfd import open_process
 from theseus_py import _core
 from theseus_py.torch import factory
 
@@ -165,7 +166,7 @@ def run(program: Program, backend: str, verbose: bool) -> list[Outcome]:
             if not verbose:
                 os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
             run_rank(program, backend, rank, folder)
-        ranks[os.pidfd_open(pid)] = rank, pid
+        ranks[open_process(pid)] = rank, pid
     outcomes = [Outcome() for _ in range(program.size)]
     deadline = time.monotonic() + 2 * WAIT_LIMIT
     while ranks:

@@ -78,7 +78,12 @@ def test_damaged_input_is_decoded_or_refused(name: str, data: st.DataObject) -> 
         decoder(data.draw(damaged(sound)))
 
 
-@pytest.mark.parametrize("value", [b"\x91" * 100_000 + b"\0", b"\xdd\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff"])
+@pytest.mark.parametrize(
+    "value",
+    # From 3.14 on, Python limits recursion in C by the stack's size, so the first must be deeper than any stack.
+    [b"\x91" * 10_000_000 + b"\0", b"\xdd\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff"],
+    ids=["deep", "long array", "long bytes"],
+)
 def test_deep_and_oversized_values_in_an_unknown_field_are_refused(value: bytes) -> None:
     with pytest.raises(wire.BadMessage):
         wire.decode(b"\x83\xa4type\xa3ask\xa5round\x01\xa1x" + value)

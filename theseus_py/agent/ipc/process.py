@@ -9,6 +9,8 @@ import struct
 import weakref
 from pathlib import Path
 
+from theseus_common.pidfd import open_process
+
 __all__ = ["ProcessState"]
 
 _STATE, _FLAGS, _EXIT_CODE = 0, 6, 49  # fields of /proc/PID/stat, after the name
@@ -23,8 +25,8 @@ class ProcessState:
     def __init__(self, pid: int) -> None:
         self._stat = Path(f"/proc/{pid}/stat")
         self._pidfd = -1
-        with contextlib.suppress(OSError, AttributeError):  # an old kernel, or a Python that was built on one
-            self._pidfd = os.pidfd_open(pid)
+        with contextlib.suppress(OSError):  # an old kernel, or a process that is gone
+            self._pidfd = open_process(pid)
             weakref.finalize(self, os.close, self._pidfd)
 
     def is_stopped(self) -> bool:

@@ -229,7 +229,7 @@ def _merged(selections: tuple[Selection, ...]) -> list[dict[str, Any]]:
     """Merges adjacent size classes with the same schedule into one row, with the newest `since`."""
     rows: list[dict[str, Any]] = []
     for each in sorted(selections, key=lambda each: (each.collective, each.size_class)):
-        row = {
+        row: dict[str, Any] = {
             "collective": each.collective,
             "from_bytes": 1 << each.size_class,
             "to_bytes": (2 << each.size_class) - 1,
