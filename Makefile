@@ -7,7 +7,7 @@ SHELL := /bin/bash
 MAKEFLAGS += --no-print-directory
 
 PYTHON ?= python3
-# For what has no build for the newest Python: torchft, and PyTorch before 2.15.
+# For what has no build for the newest Python: torchft, and PyTorch before 2.15 with its first backend for NCCL.
 OLD_PYTHON ?= python3.11
 VENV := .venv
 BIN := $(VENV)/bin
@@ -111,7 +111,7 @@ test-torchft: $(VENV)/.torchft build  ## example 9 and torchft's own tests; need
 # The libraries in $(BUILD) serve both Pythons, and each has its own extensions.
 old-%:  ## run another target with OLD_PYTHON, in an environment of its own, as in make old-test-torch
 	@command -v $(OLD_PYTHON) >/dev/null || { echo "$(OLD_PYTHON) is missing: install it, or name another with OLD_PYTHON=..."; exit 1; }
-	@$(MAKE) PYTHON=$(OLD_PYTHON) VENV=$(BUILD)/old-venv $*
+	@$(MAKE) PYTHON=$(OLD_PYTHON) VENV=$(BUILD)/old-venv CUDA_VENV=$(BUILD)/old-cuda-venv $*
 
 test-past-bugs: real-nccl  ## put past bugs back into a copy, one at a time, and check that CI's tests find each
 	@$(BIN)/python tests/past_bugs/check.py $(BUGS)

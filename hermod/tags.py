@@ -74,9 +74,9 @@ def _names_in_nccl(group: Any) -> list[str]:
     config = backend.options.config
     if not hasattr(config, "comm_name"):
         raise TypeError("bind: this torch does not name its NCCL communicators; use one built for NCCL 2.27 or newer")
-    first_backend = backend.__class__.__name__ == "ProcessGroupNCCL"
-    default = f"{group.group_desc}:{group.group_name}" if first_backend else group.group_name
-    return [name for name in (default, config.comm_name) if name]
+    # Which default torch uses depends on its backend and release. Both are unique to the group.
+    defaults = f"{group.group_desc}:{group.group_name}", group.group_name
+    return [name for name in (*defaults, config.comm_name) if name]
 
 
 def configure(

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from nccl_rank import BACKEND, CUDA, Rank, check
+from nccl_rank import CUDA, IS_NCCL2, Rank, check
 
 
 def exchange(me: Rank, checked: bool = True) -> None:
@@ -28,8 +28,8 @@ def exchange(me: Rank, checked: bool = True) -> None:
 def fails(me: Rank, *words: str, what: str = "collective", count: int = 1000) -> None:
     """One all_reduce, or one batch of point-to-point calls, which raises an error that holds these words."""
     # nccl2's wait() asks only whether the kernel has ended, so what a kernel found is raised by the next call.
-    calls = 2 if BACKEND == "nccl2" and os.environ["THESEUS_DEVICE"] != "host" else 1
-    raised = RuntimeError if BACKEND == "nccl2" else dist.DistBackendError
+    calls = 2 if IS_NCCL2 and os.environ["THESEUS_DEVICE"] != "host" else 1
+    raised = RuntimeError if IS_NCCL2 else dist.DistBackendError
     try:
         for _ in range(calls):
             if what == "collective":
@@ -38,7 +38,7 @@ def fails(me: Rank, *words: str, what: str = "collective", count: int = 1000) ->
                 exchange(me, checked=False)
             torch.cuda.synchronize()
     except raised as error:
-        for word in ("NCCL" if BACKEND == "nccl2" else "NCCL error", *words):
+        for word in ("NCCL" if IS_NCCL2 else "NCCL error", *words):
             assert word in str(error), f"{word!r} is not in: {error}"
         return
     raise AssertionError(f"{what} did not fail")

@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 WAIT_LIMIT = timedelta(seconds=60)
 BACKEND = os.environ.get("BACKEND", "nccl")
+IS_NCCL2 = os.environ.get("IS_NCCL2") == "1"
 
 
 class Cuda:

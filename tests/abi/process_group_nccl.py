@@ -194,11 +194,7 @@ def case_collectives(me: Rank, mode: str) -> None:
     with CUDA.untouched():
         for part in (reductions, movements, uneven, asynchronous, coalesced, point_to_point, groups):
             part(me)
-    # These make zeros on the device first, with kernels; what they give does not depend on them.
-    dist.barrier()
-    gathered: list[Any] = [None] * me.ranks
-    dist.all_gather_object(gathered, {"rank": me.rank})
-    assert gathered == [{"rank": rank} for rank in range(me.ranks)]
+    dist.barrier()  # makes zeros on the device first, with a kernel; what it gives does not depend on that
     dist.destroy_process_group()
     # A second life in the same process.
     me.store += ".again"
@@ -237,6 +233,9 @@ def case_training(me: Rank) -> None:
     train(model, [batch.chunk(me.ranks)[me.rank].to(me.device) for batch in batches])
     for ours, expected in zip(net.parameters(), alone.parameters(), strict=True):
         torch.testing.assert_close(ours.detach().cpu(), expected.detach())
+    gathered: list[Any] = [None] * me.ranks
+    dist.all_gather_object(gathered, {"rank": me.rank})  # here, because it needs PyTorch's operators
+    assert gathered == [{"rank": rank} for rank in range(me.ranks)]
     dist.destroy_process_group()
 
 

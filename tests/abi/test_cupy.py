@@ -23,8 +23,10 @@ import theseus_py
 from benchmarks.rigs import machine
 
 # Each rank a process: VERSION RANK RANKS ID (hexadecimal; rank 0 makes and prints it).
-JOIN = """
+JOIN = f"""
+import runpy
 import sys
+runpy.run_path({str(Path(__file__).parents[1] / "gpu_machine" / "runtime" / "redirect.py")!r})
 import numpy as np
 from cupy.cuda import nccl
 version, rank, ranks = (int(each) for each in sys.argv[1:4])

@@ -1,7 +1,8 @@
 """PyTorch's own backends nccl and nccl2, unchanged, over our libnccl.so.2, on a machine without a GPU.
 
-Needs a PyTorch that was built with CUDA, in an environment of its own, since the project's may be the CPU build:
-`make test-cuda` makes one (without NVIDIA's libraries) and names it in THESEUS_TEST_TORCH_CUDA_PYTHON.
+Needs a PyTorch that was built with CUDA, in an environment without NVIDIA's libraries: `make test-cuda` makes one and
+names it in THESEUS_TEST_TORCH_CUDA_PYTHON. From PyTorch 2.15 on, the name "nccl" also stands for nccl2, so only
+`make old-test-nccl` runs the first backend.
 
 CUDA is that of tests/gpu_machine. On `host` the tensors lie in host memory, and a call of ours returns when it is done.
 On `cuda` it returns before our kernels have run, and failures reach PyTorch by ncclCommGetAsyncError.
@@ -10,6 +11,7 @@ real_nccl/test_torch.py adds NVIDIA's NCCL.
 
 from __future__ import annotations
 
+import functools
 import os
 import shutil
 import subprocess
@@ -53,8 +55,16 @@ def device(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(params=["nccl", "nccl2"])
 def backend(request: pytest.FixtureRequest) -> str:
-    """PyTorch's backend. From PyTorch 2.15 the name "nccl" stands for the second."""
+    """The name by which the ranks ask for PyTorch's backend."""
     return str(request.param)
+
+
+@functools.cache
+def is_nccl2(backend: str) -> bool:
+    """Whether this name stands for PyTorch's second backend."""
+    ask = "import importlib.metadata; print(importlib.metadata.version('torch'))"
+    release = subprocess.check_output([os.environ[SETTING], "-I", "-c", ask], text=True)
+    return backend == "nccl2" or tuple(map(int, release.split(".")[:2])) >= (2, 15)
 
 
 def only_on(device: str) -> pytest.MarkDecorator:
@@ -81,6 +91,7 @@ def environment_for(backend: str, stubs: str, of_machine: dict[str, str]) -> dic
         **of_machine,
         "LD_LIBRARY_PATH": f"{of_machine['LD_LIBRARY_PATH']}:{stubs}",
         "BACKEND": backend,
+        "IS_NCCL2": str(int(is_nccl2(backend))),
         "OMP_NUM_THREADS": "1",
         "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100",  # else the watchdog waits a minute before it aborts
         "TORCH_NCCL_SHOW_EAGER_INIT_P2P_SERIALIZATION_WARNING": "false",
@@ -141,7 +152,7 @@ class Runner:
         self, ranks: int, *case: str, stays: int | None = None, killed: int | None = None, hosts: int = 1, **more: str
     ) -> None:
         """Run a case; fail the test where a rank does not end well. `killed`: the rank that kills itself."""
-        if stays is not None and self.environment["BACKEND"] == "nccl2":
+        if stays is not None and is_nccl2(self.environment["BACKEND"]):
             # Its watchdog would end the rank that stays, as soon as the others are gone.
             more.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "2")
         environments = [{**self.environment, **more} for _ in range(ranks)]
@@ -165,16 +176,16 @@ def run(python: str, stubs: str, folder: Path, device: str, backend: str, tmp_pa
 
 
 @pytest.fixture
-def raises(device: str, backend: str) -> dict[str, str]:
+def raises(python: str, device: str, backend: str) -> dict[str, str]:
     """Settings under which PyTorch raises a failure in the caller's thread, also one that comes after the call."""
     # A blocking wait also turns off nccl2's watchdog, which would end the process at any error.
-    return {} if (device, backend) == ("host", "nccl") else {"TORCH_NCCL_BLOCKING_WAIT": "1"}
+    return {} if device == "host" and not is_nccl2(backend) else {"TORCH_NCCL_BLOCKING_WAIT": "1"}
 
 
 @pytest.fixture
-def interruptible(backend: str) -> dict[str, str]:
+def interruptible(python: str, backend: str) -> dict[str, str]:
     """Settings under which another thread can abort a call that waits. nccl2 holds one lock around every NCCL call."""
-    return {"TORCH_NCCL_USE_COMM_NONBLOCKING": "1"} if backend == "nccl2" else {}
+    return {"TORCH_NCCL_USE_COMM_NONBLOCKING": "1"} if is_nccl2(backend) else {}
 
 
 @pytest.mark.parametrize("mode", ["eager", "lazy"])

@@ -7,7 +7,7 @@ tags, or its calls on host memory.
 import re
 
 import pytest
-from abi.test_process_group_nccl import Runner, environment_for
+from abi.test_process_group_nccl import Runner, environment_for, is_nccl2
 from abi.test_process_group_nccl import python as python
 from abi.test_process_group_nccl import stubs as stubs
 
@@ -47,7 +47,7 @@ def test_case(newest, python, stubs, case, stack, tmp_path, request):
     try:
         Runner(python, environment_for(backend, stubs, of_machine), tmp_path)(*arguments, **keywords)
     except AssertionError as error:
-        if (case, stack) == ("polled", "nccl2 alone") and re.search(TOO_EARLY, str(error)):
+        if case == "polled" and alone and is_nccl2(backend) and re.search(TOO_EARLY, str(error)):
             pytest.xfail("nccl2 does not wait for a non-blocking ncclCommSplit")
         raise
     said = (tmp_path / "rank0.txt").read_text()

@@ -79,6 +79,9 @@ int cuInit(unsigned /*flags*/) {
   return kSuccess;
 }
 int cuDriverGetVersion(int* version) { return set(version, number_from("FAKE_DRIVER", 12040)); }
+// PyTorch asks for the driver's log, to which this driver writes nothing.
+int cuLogsRegisterCallback(void* /*callback*/, void* /*data*/, void** handle) { return set(handle, nullptr); }
+int cuLogsUnregisterCallback(void* /*handle*/) { return kSuccess; }
 int cuGetErrorName(int /*error*/, const char** name) { return set(name, "CUDA_ERROR_FAKE"); }
 int cuGetErrorString(int error, const char** text) {
   return set(text, error == kOutOfMemory ? "out of memory" : "a fake driver's error");
