@@ -40,6 +40,7 @@ WORKERS ?= 3
 ALL ?=
 SLOW ?=
 PYTEST_ARGS ?=
+MYPY_ARGS ?=
 # A folder for the reports of pytest and GoogleTest, which CI checks for skipped tests.
 REPORTS ?=
 # The tests start hundreds of Python processes, so bytecode is cached even if the environment disables that.
@@ -71,7 +72,7 @@ AARCH64_TESTS ?= kernels transport engines
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo demo-gpu demo-papers finetune test test-slow test-scenarios test-all test-torch test-torchft test-past-bugs budgets real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs site wheel asan tsan sanitized sanitized-build clean distclean
+.PHONY: help demo demo-gpu demo-papers finetune test test-slow test-scenarios test-all test-torch test-torchft test-past-bugs budgets real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-first-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs site wheel asan tsan sanitized sanitized-build clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z0-9%-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -102,16 +103,17 @@ test-scenarios: $(VENV)/.dev tests-build  ## the tests that depend on real rates
 test-all:  ## all three with the full matrices
 	@$(MAKE) --keep-going test test-scenarios ALL=$(or $(ALL),1)
 
-test-torch: $(VENV)/.dev build  ## a short suite on releases of PyTorch, with both adapters; rewrites the guide's table (RELEASES="oldest newest")
+test-torch: $(VENV)/.dev build  ## a short suite on releases of PyTorch, with both adapters; rewrites the guide's table (RELEASES=newest; old-test-torch for those before 2.15)
 	@$(BIN)/python tests/torch/releases.py $(RELEASES) $(if $(PROGRAMS),--programs $(PROGRAMS))
 
 test-torchft: $(VENV)/.torchft build  ## example 9 and torchft's own tests; needs Python 3.13 or older, so try old-test-torchft
 	@$(PYTEST) tests/cluster/test_torchft.py $(PYTEST_ARGS)
 
 # The libraries in $(BUILD) serve both Pythons, and each has its own extensions.
-old-%:  ## run another target with OLD_PYTHON, in an environment of its own, as in make old-test-torch
+OLD = $(BUILD)/$(notdir $(OLD_PYTHON))
+old-%:  ## run a test target or lint with OLD_PYTHON, in an environment of its own, as in make old-test
 	@command -v $(OLD_PYTHON) >/dev/null || { echo "$(OLD_PYTHON) is missing: install it, or name another with OLD_PYTHON=..."; exit 1; }
-	@$(MAKE) PYTHON=$(OLD_PYTHON) VENV=$(BUILD)/old-venv CUDA_VENV=$(BUILD)/old-cuda-venv $*
+	@$(MAKE) PYTHON=$(OLD_PYTHON) VENV=$(OLD)/venv CUDA_VENV=$(OLD)/cuda-venv $*
 
 test-past-bugs: real-nccl  ## put past bugs back into a copy, one at a time, and check that CI's tests find each
 	@$(BIN)/python tests/past_bugs/check.py $(BUGS)
@@ -145,8 +147,11 @@ test-nvidia: test-real-nccl  ## test-nccl and test-real-nccl in one run
 test-training: real-nccl  ## jobs on NVIDIA's NCCL through slow NICs, one at a time; needs an idle machine (ALL=1: every program)
 	@$(SAMPLED) $(ON_REAL_NCCL) $(PYTEST) -m 'nvidia and realtime' $(NVIDIA_TESTS) $(PYTEST_ARGS)
 
-test-torch-nccl:  ## count the cases of PyTorch's nccl and nccl2 that pass on NVIDIA's NCCL, alone and under Theseus
+test-torch-nccl:  ## count the cases of PyTorch's nccl and nccl2 that pass on NVIDIA's NCCL, alone and under Theseus (old-test-torch-nccl: with the first backend)
 	@$(MAKE) test-real-nccl ALL=1 REAL_NCCL_TESTS=tests/real_nccl/test_torch.py
+
+test-first-nccl:  ## every case of PyTorch's first backend for NCCL, on our library and on NVIDIA's; run it as old-test-first-nccl
+	@$(MAKE) test-real-nccl ALL=1 REAL_NCCL_TESTS='tests/abi/test_process_group_nccl.py tests/real_nccl/test_torch.py' PYTEST_ARGS="-k 'not nccl2'"
 
 MACHINE = $(CURDIR)/$(BUILD)/tests/gpu_machine
 STAND_IN = LD_LIBRARY_PATH=$(MACHINE) THESEUS_NVRTC=$(MACHINE)/libcuda.so.1 FAKE_GPUS=$${FAKE_GPUS:-4} $(SAMPLED)
@@ -184,7 +189,7 @@ lint: $(VENV)/.dev  ## check style, types, layers and complexity
 	check "clang-format"  $(BIN)/clang-format --dry-run -Werror $$files /dev/null; \
 	check "lizard"        $(BIN)/lizard -l cpp -l python -w -m -C 25 -L 80 -a 10 csrc wheels $(wildcard $(PACKAGES)); \
 	if [ -d theseus_py ]; then \
-	  check "mypy"          $(BIN)/mypy; \
+	  check "mypy"          $(BIN)/mypy $(MYPY_ARGS); \
 	  check "import-linter" $(BIN)/lint-imports --no-cache; \
 	fi; \
 	exit $$status
@@ -297,20 +302,20 @@ $(VENV)/.torchft: $(VENV)/.dev
 
 $(SITE_VENV)/.made: docs/requirements.txt
 	@echo "installing the tools for the site into $(SITE_VENV)"
-	@$(PYTHON) -m venv $(SITE_VENV)
+	@$(PYTHON) -m venv --clear $(SITE_VENV)
 	@$(SITE_VENV)/bin/pip --disable-pip-version-check install -q -r docs/requirements.txt
 	@touch $@
 
 $(WHEEL_VENV)/.made: constraints.txt
 	@echo "installing the tools for wheels into $(WHEEL_VENV)"
-	@$(PYTHON) -m venv $(WHEEL_VENV)
+	@$(PYTHON) -m venv --clear $(WHEEL_VENV)
 	@$(WHEEL_VENV)/bin/pip --disable-pip-version-check install -q -c constraints.txt auditwheel cmake ninja uv wheel
 	@touch $@
 
 # The CUDA build of PyTorch without NVIDIA's libraries, for which tests/gpu_machine and benchmarks/rigs/stubs.py stand in.
 $(CUDA_VENV)/.made: benchmarks/rigs/requirements.txt benchmarks/rigs/requirements-no-deps.txt
 	@echo "installing PyTorch's CUDA build, CuPy, transformers and Megatron-Core into $(CUDA_VENV): 2 GB"
-	@$(PYTHON) -m venv $(CUDA_VENV)
+	@$(PYTHON) -m venv --clear $(CUDA_VENV)
 	@$(CUDA_VENV)/bin/pip --disable-pip-version-check install -q -c constraints.txt -r benchmarks/rigs/requirements.txt
 	@$(CUDA_VENV)/bin/pip --disable-pip-version-check install -q --no-deps -r benchmarks/rigs/requirements-no-deps.txt
 	@touch $@

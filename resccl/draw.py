@@ -101,7 +101,7 @@ def _draw_dag(axes: Axes, analysis: Analysis) -> None:
     if shown <= 60:
         for task in range(shown):
             text = f"c{analysis.transfers_of(task)[0][3]} {transfers_text(analysis, task)}"
-            axes.annotate(text, tuple(place[task]), xytext=(4, 2), textcoords="offset points", fontsize=6)
+            axes.annotate(text, (place[task, 0], place[task, 1]), xytext=(4, 2), textcoords="offset points", fontsize=6)
     axes.legend(loc="upper right", fontsize=7)
     axes.set(xlabel="level of dependency", yticks=[], xticks=range(int(level.max(initial=0)) + 1))
     axes.set_title(

@@ -25,7 +25,9 @@ class _Guard:
         self._load = load
         self._job: Any = None
         # Launchers and helper processes import torch too, and have nothing to report.
-        is_child = multiprocessing.current_process().name != "MainProcess"
+        # A fork server, the default from Python 3.14 on, imports the program under the main process's name.
+        process = multiprocessing.current_process()
+        is_child = process.name != "MainProcess" or getattr(process, "_inheriting", False)
         self._rank = None if is_child else os.environ.get("RANK")
         self._pid = os.getpid()
 

@@ -2,7 +2,7 @@
 
 Needs a PyTorch that was built with CUDA, in an environment without NVIDIA's libraries: `make test-cuda` makes one and
 names it in THESEUS_TEST_TORCH_CUDA_PYTHON. From PyTorch 2.15 on, the name "nccl" also stands for nccl2, so only
-`make old-test-nccl` runs the first backend.
+`make old-test-first-nccl` runs the first backend.
 
 CUDA is that of tests/gpu_machine. On `host` the tensors lie in host memory, and a call of ours returns when it is done.
 On `cuda` it returns before our kernels have run, and failures reach PyTorch by ncclCommGetAsyncError.
@@ -32,7 +32,7 @@ DROPPED = ("THESEUS_", "NCCL_", "TORCH_", "PYTHON")
 # Importing PyTorch takes seconds, on a busy machine many.
 WAIT_LIMIT = 200.0
 
-# The sample is what CI runs: each test that runs our kernels, with both backends.
+# The sample is what CI runs: each test that runs our kernels, under both names.
 pytestmark = [pytest.mark.timeout(280), pytest.mark.sample(2)]
 
 

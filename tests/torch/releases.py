@@ -49,10 +49,11 @@ def python_of(release):
     uv = shutil.which("uv", path=os.pathsep.join([sysconfig.get_path("scripts"), os.environ["PATH"]]))
     if uv is None:
         sys.exit("uv is missing: pip install uv")
-    venv = ROOT / "build" / "torch" / release
+    venv = ROOT / "build" / "torch" / f"{release}-{sys.implementation.cache_tag}"
     python = venv / "bin" / "python"
     subprocess.run([uv, "venv", "--quiet", "--allow-existing", "--python", sys.executable, venv], check=True)
-    subprocess.run([uv, "pip", "install", "--quiet", "--python", python, f"torch=={release}"], check=True)
+    if subprocess.run([uv, "pip", "install", "--quiet", "--python", python, f"torch=={release}"]).returncode != 0:
+        sys.exit(f"torch {release} cannot be installed; if it has no build for this Python, run make old-test-torch")
     [packages] = venv.glob("lib/python*/site-packages")
     (packages / "project.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
     return python

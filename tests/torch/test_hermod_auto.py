@@ -81,6 +81,22 @@ def test_it_says_why_it_does_nothing():
     assert "hermod: did nothing" in theseus_run("--hermod", sys.executable, "-c", "import torch", RANK="0").stderr
 
 
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_only_the_rank_speaks_and_not_its_workers(method, tmp_path):
+    (tmp_path / "train.py").write_text(f"""
+import multiprocessing
+from theseus_common.hermod_start import start
+start(list)  # as importing torch does under --hermod
+if __name__ == "__main__":
+    worker = multiprocessing.get_context({method!r}).Process(target=list)
+    worker.start()
+    worker.join()
+""")
+    environment = os.environ | {"PYTHONPATH": str(HERE.parents[1]), "RANK": "0"}
+    done = subprocess.run([sys.executable, tmp_path / "train.py"], env=environment, capture_output=True, text=True)
+    assert (done.returncode, done.stderr.count("hermod: did nothing")) == (0, 1), done.stderr
+
+
 def test_every_rank_reports_its_error(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "torch", Mock(**{"distributed.get_rank.return_value": 3}))
     _Guard(Mock(side_effect=ImportError("no hermod"))).after_step(None)
