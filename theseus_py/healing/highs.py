@@ -70,7 +70,8 @@ class Program:
         feasible = solver.getInfo().primal_solution_status == highspy.SolutionStatus.kSolutionStatusFeasible
         if status != highspy.HighsModelStatus.kOptimal and not (stopped and feasible):
             raise Unsolved(f"the solver says {solver.modelStatusToString(status)}")
-        return np.array(solver.getSolution().col_value) / _SCALE
+        scaled: Vector = np.array(solver.getSolution().col_value)
+        return scaled / _SCALE
 
     def _model(self) -> highspy.HighsModel:
         model = highspy.HighsModel()
