@@ -314,7 +314,7 @@ $(WHEEL_VENV)/.made: constraints.txt
 
 # The CUDA build of PyTorch without NVIDIA's libraries, for which tests/gpu_machine and benchmarks/rigs/stubs.py stand in.
 $(CUDA_VENV)/.made: benchmarks/rigs/requirements.txt benchmarks/rigs/requirements-no-deps.txt
-	@echo "installing PyTorch's CUDA build, CuPy, transformers and Megatron-Core into $(CUDA_VENV): 2 GB"
+	@echo "installing PyTorch's CUDA build, CuPy, transformers and Megatron-Core into $(CUDA_VENV): 3 GB"
 	@$(PYTHON) -m venv --clear $(CUDA_VENV)
 	@$(CUDA_VENV)/bin/pip --disable-pip-version-check install -q -c constraints.txt -r benchmarks/rigs/requirements.txt
 	@$(CUDA_VENV)/bin/pip --disable-pip-version-check install -q --no-deps -r benchmarks/rigs/requirements-no-deps.txt
