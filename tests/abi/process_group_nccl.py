@@ -13,6 +13,7 @@ import faulthandler
 import itertools
 import os
 import socket
+import struct
 import sys
 import time
 from typing import Any
@@ -243,6 +244,8 @@ def case_training(me: Rank) -> None:
 
 
 MEETINGS = itertools.count()
+TCP_BYTES = struct.Struct("120xQQ")  # tcpi_bytes_acked and tcpi_bytes_received
+MOST_CONTROL_BYTES, TAGGED_COUNT = 8192, 10_000
 
 
 def meet() -> None:
@@ -253,7 +256,10 @@ def meet() -> None:
 
 
 def marks() -> set[int]:
-    """The DSCP values of this process's sockets, between two calls of both ranks: a receiver takes its sender's."""
+    """The DSCP values of this process's data sockets, between two calls of both ranks: a receiver takes its sender's.
+
+    The sockets of the ranks' agreement are marked whenever they send, whatever a group's type, and carry little.
+    """
     torch.cuda.synchronize()
     meet()
     found = set()
@@ -261,7 +267,9 @@ def marks() -> set[int]:
         with contextlib.suppress(OSError):
             if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
                 with socket.fromfd(int(name), socket.AF_INET, socket.SOCK_STREAM) as each:
-                    found.add(each.getsockopt(socket.IPPROTO_IP, socket.IP_TOS) >> 2)
+                    info = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_BYTES.size)
+                    if sum(TCP_BYTES.unpack(info)) > MOST_CONTROL_BYTES:
+                        found.add(each.getsockopt(socket.IPPROTO_IP, socket.IP_TOS) >> 2)
     meet()
     return found
 
@@ -274,10 +282,10 @@ def bound_groups(me: Rank, urgent: int) -> None:
     for kind in ("dp", "ep", "dp", None):
         hermod.bind(group, kind)  # type: ignore[arg-type]
         for sender in range(2):
-            (dist.send if me.rank == sender else dist.recv)(me.mine(10), 1 - me.rank, group)
-        dist.all_reduce(me.mine(10), group=group)
+            (dist.send if me.rank == sender else dist.recv)(me.mine(TAGGED_COUNT), 1 - me.rank, group)
+        dist.all_reduce(me.mine(TAGGED_COUNT), group=group)
         found = marks()
-        assert (urgent in found) == (kind != "dp"), (kind, found)
+        assert found and (urgent in found) == (kind != "dp"), (kind, found)
     dist.destroy_process_group(group)
 
 
@@ -311,7 +319,7 @@ def case_hermod(me: Rank) -> None:
     dist.destroy_process_group()
     me.store += ".again"
     me.join()
-    dist.all_reduce(me.mine(10))
+    dist.all_reduce(me.mine(TAGGED_COUNT))
     assert urgent in marks()
     dist.destroy_process_group()
 
