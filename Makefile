@@ -103,7 +103,7 @@ test-scenarios: $(VENV)/.dev tests-build  ## the tests that depend on real rates
 test-all:  ## all three with the full matrices
 	@$(MAKE) --keep-going test test-scenarios ALL=$(or $(ALL),1)
 
-test-torch: $(VENV)/.dev build  ## a short suite on releases of PyTorch, with both adapters; rewrites the guide's table (RELEASES=newest; old-test-torch for those before 2.15)
+test-torch: $(VENV)/.dev build  ## a short suite on releases of PyTorch, with both adapters; rewrites the guide's table (give RELEASES=newest; old-test-torch runs them all)
 	@$(BIN)/python tests/torch/releases.py $(RELEASES) $(if $(PROGRAMS),--programs $(PROGRAMS))
 
 test-torchft: $(VENV)/.torchft build  ## example 9 and torchft's own tests; needs Python 3.13 or older, so try old-test-torchft
@@ -290,6 +290,7 @@ $(VENV)/.finetune: $(VENV)/.demo
 
 # lz4 comes first: where it has no wheel, as for Python 3.15, pip compiles it, and must fetch its build tools for that.
 $(VENV)/.dev: $(VENV)/.demo
+	@$(BIN)/python -c 'import sys; sys.exit(sys.version_info < (3, 11) and "The tests need Python 3.11 or newer: make distclean, then make PYTHON=python3.15 ...")'
 	@echo "installing the test and lint tools"
 	@$(call pip_install,lz4)
 	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)bench$(comma)testbed$(comma)finetune$(comma)dev]')
