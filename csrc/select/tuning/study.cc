@@ -241,17 +241,19 @@ Study::Turn Study::next(double weight, const std::function<bool(size_t)>& usable
   return {warm_ = entrant, round_.issue()};
 }
 
-// The model can be far too hopeful, so the champion is timed before blocks are sized. A single challenger for long
+// The model can be far too hopeful, so the champion is timed before blocks are sized. Its first requests may fit into
+// buffers or a rate limiter's burst, so short ones are timed again just before the trials. A single challenger for long
 // requests does not wait, because its round begins with the champion anyway.
 void Study::begin_if_due() {
   if (summary_.trials == 0) {
     const std::vector<size_t> waiting = entrants_that_are(Standing::Waiting);
     const bool at_once =
         waiting.size() == 1 && is_invited(summary_.entrants[waiting[0]].variant) && champion_seconds() >= kBlockSeconds;
-    if (!at_once && !std::exchange(calibrated_, true)) {
+    const bool matters = requests_ > kRequestsBeforeTrials && seen_weight_ * champion_seconds() >= kSecondsBeforeTrials;
+    if (!at_once && (calibrations_ == 0 || (calibrations_ == 1 && matters && block_length() > 1))) {
+      ++calibrations_;
       return begin_round(Purpose::Calibration, {champion_, champion_}, 1);
     }
-    const bool matters = requests_ > kRequestsBeforeTrials && seen_weight_ * champion_seconds() >= kSecondsBeforeTrials;
     if (!at_once && !matters) return;
   }
   if (!begin_race_round()) end_race();

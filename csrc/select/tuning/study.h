@@ -127,7 +127,7 @@ class Study {
 
   uint32_t requests_ = 0;  // these two before the first trial
   double seen_weight_ = 0;
-  bool calibrated_ = false;
+  uint32_t calibrations_ = 0;
 
   TransferTimes transfer_times_;
   std::optional<size_t> nominee_;

@@ -272,5 +272,17 @@ TEST(Study, BlocksAreSizedByMeasurementNotByTheModel) {
   }
 }
 
+TEST(Study, ABurstAtTheStartDoesNotLengthenTheBlocks) {
+  const auto trials_after_burst = [](int requests) {
+    Job job({"a", "b", "c"});
+    const Times steady = by_label({{"default", 4e-3}, {"b", 3e-3}}, 1e-2);
+    for (int i = 0; i < requests; ++i) job.request(by_label({}, 1e-4));
+    job.settle(steady);
+    EXPECT_EQ(job.running(), "b");
+    return job.summary().trials;
+  };
+  EXPECT_EQ(trials_after_burst(5), trials_after_burst(0));
+}
+
 }  // namespace
 }  // namespace theseus::study_test
