@@ -16,6 +16,7 @@ from theseus_py.check.cluster.judges.gpus import slow_gpus, usual_rates
 from theseus_py.check.cluster.judges.rates import NicRates
 from theseus_py.check.cluster.nic_steps import _with_other_partners
 from theseus_py.check.cluster.rounds import matchings, nic_pairs, partners_for
+from theseus_py.finding import Finding
 
 NICS = ("eth0", "eth1", "eth2")
 
@@ -157,11 +158,18 @@ def test_a_path_that_is_bad_once_and_then_passes_is_no_finding(rate):
     assert not list(NicRates([bad, *rest, first]).findings({}))
 
 
-@pytest.mark.parametrize("rate", [0, 20])
-def test_a_nic_that_is_already_named_explains_its_bad_path(rate):
+@pytest.mark.parametrize(("rate", "kind"), [(0, "wrong_mtu"), (20, "wrong_mtu"), (20, "link_slow")])
+def test_a_nic_that_is_already_named_explains_its_bad_path(rate, kind):
     first, *rest = transfers(8)
-    rates = NicRates([first._replace(rate=rate), *rest], faulty={first.target})
+    rates = NicRates([first._replace(rate=rate), *rest], [Finding(kind, "fault", "", *first.target)])
     assert not rates.bad_paths() and not list(rates.findings({}))
+
+
+def test_a_slow_link_does_not_explain_a_dead_path():
+    first, *rest = transfers(8)
+    rates = NicRates([first._replace(rate=0), *rest], [Finding("link_slow", "fault", "", *first.target)])
+    assert rates.bad_paths() == {frozenset(first[:2])}
+    assert named(rates.findings({})) == [("paths_fail", "", "")]
 
 
 def test_wrong_bits_are_a_fault_even_if_the_nic_passes_otherwise():

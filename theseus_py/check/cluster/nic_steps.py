@@ -204,7 +204,7 @@ def _run_rounds(state: State, unrouted: set[End]) -> tuple[list[Transfer], int]:
     for _ in range(_RETESTS):
         run(_with_other_partners(state, transfers, met))
     # One bad result among thousands of pairs proves nothing.
-    bad = NicRates(transfers, _faulty(state)).bad_paths()
+    bad = NicRates(transfers, state.result.faults).bad_paths()
     due = {_ends(pair): pair for each in rounds for pair in each if _ends(pair) in bad}
     while due:
         run([due.pop(_ends(pair)) for pair in _without_shared_nics(list(due.values()))])
@@ -218,7 +218,7 @@ def measure_nics(state: State) -> Iterator[Row]:
         return
     unrouted: set[End] = set()
     transfers, rounds = _run_rounds(state, unrouted)
-    rates = NicRates(transfers, _faulty(state))
+    rates = NicRates(transfers, state.result.faults)
     speeds = defaultdict(list)
     for host in state.hosts:
         for nic in host.nics:

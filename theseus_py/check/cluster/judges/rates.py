@@ -16,15 +16,19 @@ __all__ = ["NicRates"]
 _SLOW = 0.7  # of the peers' rate, as in the net plugin's judgement of a path
 # For a path or a rail, which no other partner can clear.
 _FAR_SLOWER = 0.5
+# Only these faults explain a path that carries nothing. Any fault explains a slow one.
+_LOSING_PACKETS = ("wrong_mtu", "path_mtu", "miscabled")
 _WAYS = ("sends", "receives")
 _Way = tuple[End, str]
 
 
 class NicRates:
-    """What the transfers so far say. The NICs in `faulty` are already named, and explain what their paths show."""
+    """What the transfers so far say. `faults` are already named, and may explain what their NICs' paths show."""
 
-    def __init__(self, transfers: Sequence[Transfer], faulty: Collection[End] = ()) -> None:
-        self._transfers, self._faulty = transfers, faulty
+    def __init__(self, transfers: Sequence[Transfer], faults: Collection[Finding] = ()) -> None:
+        self._transfers = transfers
+        self._faulty = {End(each.host, each.nic) for each in faults}
+        self._lossy = {End(each.host, each.nic) for each in faults if each.kind in _LOSING_PACKETS}
         self.best: dict[_Way, float] = {}
         for transfer in transfers:
             for way in self._ways_of(transfer):
@@ -62,16 +66,17 @@ class NicRates:
         return {end for end, _ in low - {way for way in self._culprits() if not self.best[way] and tries[way] > 1}}
 
     def _unexplained(self) -> list[Transfer]:
-        """The best transfer of each path on which no NIC is named."""
-        named = {end for end, _ in self._culprits()}.union(self._faulty)
-        ascending = sorted(self._transfers, key=lambda each: each.rate)
-        return list({each[:2]: each for each in ascending if named.isdisjoint(each[:2])}.values())
+        """The best transfer of each path that no named NIC explains."""
+        named = {end for end, _ in self._culprits()}
+        slow, dead = named | self._faulty, named | self._lossy
+        best = {each[:2]: each for each in sorted(self._transfers, key=lambda each: each.rate)}
+        return [each for path, each in best.items() if (slow if each.rate else dead).isdisjoint(path)]
 
     def _is_slow(self, transfer: Transfer) -> bool:
         return 0 < transfer.rate < _FAR_SLOWER * self._expected(transfer)
 
     def bad_paths(self) -> set[frozenset[End]]:
-        """Returns the pairs of NICs that have only failed or been slow, and of which neither is known to be faulty."""
+        """Returns the pairs of NICs that have only failed or been slow, for no known reason."""
         return {frozenset(each[:2]) for each in self._unexplained() if not each.rate or self._is_slow(each)}
 
     def findings(self, speeds: Mapping[str, float]) -> Iterator[Finding]:
