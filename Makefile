@@ -49,8 +49,8 @@ SAMPLED = THESEUS_TEST_SAMPLE=$(if $(ALL),$(or $(filter rest,$(ALL)),0),1)
 ON_CUDA = THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_CUPY_PYTHON=$(CUDA_VENV)/bin/python
 ON_REAL_NCCL = $(ON_CUDA) THESEUS_TEST_REAL_NCCL=$(REAL_NCCL)
 GTEST_REPORTS = $(if $(REPORTS),GTEST_OUTPUT=xml:$(REPORTS)/)
-# Empty: all that the PyTorch guide lists.
-RELEASES ?=
+# Empty: all that the PyTorch guide lists, most of which need OLD_PYTHON.
+RELEASES ?= $(if $(filter $(OLD_PYTHON),$(PYTHON)),,newest)
 SEEDS ?= 1-200
 SEEDED_TESTS ?= GpuRandomProgram.*:GpuOrder.*:GpuSuspendInAGroup.*:GpuLaunches.TheCollectivesOfAGroupShareOne:GpuSendRecv.SharesStreamsWithCollectives:GpuSendRecv.GraphsRunCapturedGroups:GpuHosts.GraphsRunCapturedCollectives
 FINETUNE_ARGS ?=
@@ -103,7 +103,7 @@ test-scenarios: $(VENV)/.dev tests-build  ## the tests that depend on real rates
 test-all:  ## all three with the full matrices
 	@$(MAKE) --keep-going test test-scenarios ALL=$(or $(ALL),1)
 
-test-torch: $(VENV)/.dev build  ## a short suite on releases of PyTorch, with both adapters; rewrites the guide's table (give RELEASES=newest; old-test-torch runs them all)
+test-torch: $(VENV)/.dev build  ## a short suite on the newest PyTorch, with both adapters; rewrites the guide's table (old-test-torch: on all releases)
 	@$(BIN)/python tests/torch/releases.py $(RELEASES) $(if $(PROGRAMS),--programs $(PROGRAMS))
 
 test-torchft: $(VENV)/.torchft build  ## example 9 and torchft's own tests; needs Python 3.13 or older, so try old-test-torchft
@@ -112,7 +112,7 @@ test-torchft: $(VENV)/.torchft build  ## example 9 and torchft's own tests; need
 # The libraries in $(BUILD) serve both Pythons, and each has its own extensions.
 OLD = $(BUILD)/$(notdir $(OLD_PYTHON))
 old-%:  ## run a test target or lint with OLD_PYTHON, in an environment of its own, as in make old-test
-	@command -v $(OLD_PYTHON) >/dev/null || { echo "$(OLD_PYTHON) is missing: install it, or name another with OLD_PYTHON=..."; exit 1; }
+	@$(OLD_PYTHON) -c '' 2>/dev/null || { echo "$(OLD_PYTHON) is missing: install it, or name another with OLD_PYTHON=..."; exit 1; }
 	@$(MAKE) PYTHON=$(OLD_PYTHON) VENV=$(OLD)/venv CUDA_VENV=$(OLD)/cuda-venv $*
 
 test-past-bugs: real-nccl  ## put past bugs back into a copy, one at a time, and check that CI's tests find each
@@ -150,8 +150,10 @@ test-training: real-nccl  ## jobs on NVIDIA's NCCL through slow NICs, one at a t
 test-torch-nccl:  ## count the cases of PyTorch's nccl and nccl2 that pass on NVIDIA's NCCL, alone and under Theseus (old-test-torch-nccl: with the first backend)
 	@$(MAKE) test-real-nccl ALL=1 REAL_NCCL_TESTS=tests/real_nccl/test_torch.py
 
-test-first-nccl:  ## every case of PyTorch's first backend for NCCL, on our library and on NVIDIA's; run it as old-test-first-nccl
-	@$(MAKE) test-real-nccl ALL=1 REAL_NCCL_TESTS='tests/abi/test_process_group_nccl.py tests/real_nccl/test_torch.py' PYTEST_ARGS="-k 'not nccl2'"
+FIRST_NCCL_TESTS = tests/abi/test_process_group_nccl.py tests/abi/test_auto.py tests/real_nccl/test_torch.py
+test-first-nccl: $(CUDA_VENV)/.made  ## every case of PyTorch's first backend for NCCL, on our library and on NVIDIA's; run it as old-test-first-nccl
+	@$(CUDA_VENV)/bin/python -c 'import importlib.metadata as m, sys; sys.exit(int(m.version("torch").split(".")[1]) >= 15 and "This PyTorch lacks the first backend: run make old-test-first-nccl, with Python 3.11 as OLD_PYTHON")'
+	@$(MAKE) test-real-nccl ALL=1 REAL_NCCL_TESTS='$(FIRST_NCCL_TESTS)' PYTEST_ARGS="-k 'not nccl2'"
 
 MACHINE = $(CURDIR)/$(BUILD)/tests/gpu_machine
 STAND_IN = LD_LIBRARY_PATH=$(MACHINE) THESEUS_NVRTC=$(MACHINE)/libcuda.so.1 FAKE_GPUS=$${FAKE_GPUS:-4} $(SAMPLED)
@@ -314,9 +316,10 @@ $(WHEEL_VENV)/.made: constraints.txt
 	@touch $@
 
 # The CUDA build of PyTorch without NVIDIA's libraries, for which tests/gpu_machine and benchmarks/rigs/stubs.py stand in.
+# It loads the extensions that $(VENV) builds, and so needs the same Python.
 $(CUDA_VENV)/.made: benchmarks/rigs/requirements.txt benchmarks/rigs/requirements-no-deps.txt
 	@echo "installing PyTorch's CUDA build, CuPy, transformers and Megatron-Core into $(CUDA_VENV): 3 GB"
-	@$(PYTHON) -m venv --clear $(CUDA_VENV)
+	@$(or $(wildcard $(BIN)/python),$(PYTHON)) -m venv --clear $(CUDA_VENV)
 	@$(CUDA_VENV)/bin/pip --disable-pip-version-check install -q -c constraints.txt -r benchmarks/rigs/requirements.txt
 	@$(CUDA_VENV)/bin/pip --disable-pip-version-check install -q --no-deps -r benchmarks/rigs/requirements-no-deps.txt
 	@touch $@
