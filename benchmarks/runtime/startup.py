@@ -1,11 +1,13 @@
 """How long ranks need from ncclCommInitRank to the end of their first all-reduce, in C, on one machine.
 
 The processes are up already, and new for every repetition: everything that a process does once is counted. The clock
-starts when the last rank is about to call, and stops when the last one has its result.
+starts when the last rank is about to call, and stops when the last one has its result. The limit is the CPU time
+of all ranks, divided among the cores.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -26,17 +28,20 @@ def measure(programs: Mapping[str, Path], ranks: int, repetitions: int) -> Sampl
     samples: Samples = {name: [] for name in programs}
     for repetition in range(repetitions):
         for name in sorted(programs, reverse=repetition % 2 == 1):
-            ((seconds, ready),) = output_of([str(programs[name]), str(ranks), "1"])
-            samples[name].append({"seconds": float(seconds), "ready": float(ready)})
+            ((seconds, ready, cpu),) = output_of([str(programs[name]), str(ranks), "1"])
+            samples[name].append({"seconds": float(seconds), "ready": float(ready), "cpu": float(cpu)})
     return samples
 
 
 def results_of(ranks: int, samples: Samples) -> Iterator[Result]:
-    """Our time, and its ratio to the other build's if there is one."""
+    """Our time, its limit, and its ratio to the other build's if there is one."""
     times = {name: [sample["seconds"] * 1e3 for sample in its] for name, its in samples.items()}
     ready = median(sample["ready"] for sample in samples[ours.NAME])
     name = f"{ranks} ranks, first all-reduce done (ready {ready * 1e3:.3g} ms)"
     yield Result.of_rounds(name, times[ours.NAME], TARGETS[ranks] * 1e3, "ms")
+    cores = min(ranks, len(os.sched_getaffinity(0)))
+    limits = [sample["cpu"] * 1e3 / cores for sample in samples[ours.NAME]]
+    yield Result.of_rounds(f"CPU time of {ranks} ranks over the cores", limits, None, "ms")
     if OTHER in times:
         ratios = [own / other for own, other in zip(times[ours.NAME], times[OTHER], strict=True)]
         name = f"our time over the other's {median(times[OTHER]):.3g} ms, {ranks} ranks"
