@@ -4,6 +4,7 @@
 #include <bit>
 #include <cstddef>
 #include <cstdint>
+#include <tuple>
 
 namespace theseus {
 namespace {
@@ -23,23 +24,30 @@ constexpr std::array<uint32_t, 64> kRoundConstants = {
     0x19a4c116, 0x1e376c08, 0x2748774c, 0x34b0bcb5, 0x391c0cb3, 0x4ed8aa4a, 0x5b9cca4f, 0x682e6ff3,
     0x748f82ee, 0x78a5636f, 0x84c87814, 0x8cc70208, 0x90befffa, 0xa4506ceb, 0xbef9a3f7, 0xc67178f2};
 
+uint32_t big_endian_word(std::string_view bytes) {
+  const auto byte = [bytes](size_t at) -> uint32_t { return static_cast<unsigned char>(bytes[at]); };
+  return byte(0) << 24U | byte(1) << 16U | byte(2) << 8U | byte(3);
+}
+
+// Every rank hashes the table of all ranks. Unrolled, the rounds keep their state in registers and move none of it.
 void compress(State& state, std::string_view block) {
   std::array<uint32_t, 64> words{};
-  for (size_t i = 0; i < kBlockBytes; ++i) words[i / 4] = words[i / 4] << 8U | static_cast<unsigned char>(block[i]);
+  for (size_t i = 0; i < 16; ++i) words[i] = big_endian_word({block.data() + (4 * i), 4});
   for (size_t i = 16; i < words.size(); ++i) {
     const uint32_t far = words[i - 15];
     const uint32_t near = words[i - 2];
     words[i] = words[i - 16] + (std::rotr(far, 7) ^ std::rotr(far, 18) ^ far >> 3U) + words[i - 7] +
                (std::rotr(near, 17) ^ std::rotr(near, 19) ^ near >> 10U);
   }
-  State work = state;
-  for (size_t i = 0; i < words.size(); ++i) {
-    const auto [a, b, c, d, e, f, g, h] = work;
+  auto [a, b, c, d, e, f, g, h] = state;
+#pragma GCC unroll 64
+  for (size_t i = 0; i < 64; ++i) {
     const uint32_t first = h + (std::rotr(e, 6) ^ std::rotr(e, 11) ^ std::rotr(e, 25)) + ((e & f) ^ (~e & g)) +
                            kRoundConstants[i] + words[i];
     const uint32_t second = (std::rotr(a, 2) ^ std::rotr(a, 13) ^ std::rotr(a, 22)) + ((a & b) ^ (a & c) ^ (b & c));
-    work = {first + second, a, b, c, d + first, e, f, g};
+    std::tie(a, b, c, d, e, f, g, h) = std::tuple(first + second, a, b, c, d + first, e, f, g);
   }
+  const State work{a, b, c, d, e, f, g, h};
   for (size_t i = 0; i < state.size(); ++i) state[i] += work[i];
 }
 
