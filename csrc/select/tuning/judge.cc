@@ -14,6 +14,7 @@ constexpr double kOddsToWin = 20;
 constexpr double kOddsToWinAtTheEnd = 3;
 constexpr double kOddsToGiveUp = 0.3;
 constexpr size_t kMostFailedPairs = 2;
+constexpr size_t kLeastPairsForAverage = 2;
 // Fewer pairs do not show how much the wait for late ranks varies.
 constexpr size_t kLeastPairsWithWaits = 5;
 
@@ -98,6 +99,8 @@ Judge::Verdict Judge::add(const Side& holder, const Side& challenger) {
     by_longest_.variances.push_back(
         squared((side->longest[0] - side->longest[1]) / std::max(best_of(side->shortest), transfer)));
   }
+  held_sum_ += holder.shortest[0] + holder.shortest[1];
+  offered_sum_ += challenger.shortest[0] + challenger.shortest[1];
   if (std::ranges::max(challenger.shortest) < std::ranges::max(holder.shortest)) ++worse_blocks_won_;
   // A late rank may find all its data in its sockets, so one short block alone shows no large gain.
   const Side& leader = held < offered ? holder : challenger;
@@ -111,7 +114,14 @@ bool Judge::gains_only_at_best() const {
   return by_shortest_.median() > 0 && 2 * worse_blocks_won_ <= by_shortest_.values.size();
 }
 
+// One disturbed block can decide the average, so the challenger must also be no slower in the better blocks.
+bool Judge::wins_on_average() const {
+  return holder_stalls_ && by_shortest_.values.size() >= kLeastPairsForAverage && offered_sum_ < held_sum_ &&
+         std::min(by_shortest_.median(), by_longest_.median()) > -kLeastUsefulGain;
+}
+
 Judge::Verdict Judge::verdict() const {
+  if (wins_on_average()) return Verdict::Won;
   const double gain = by_shortest_.median();
   const bool is_credible = !is_contradicted();
   const bool shortest_decide = sees_transfer_ && is_credible && !gains_only_at_best();
@@ -133,6 +143,7 @@ Judge::Verdict Judge::verdict() const {
 
 double Judge::ratio() const {
   if (by_shortest_.values.empty()) return 0;
+  if (wins_on_average()) return offered_sum_ / held_sum_;
   const bool is_clear = is_contradicted() || by_longest_.is_clearly_large() || by_longest_.odds() >= kOddsToWin;
   if (!is_clear && sees_transfer_ && pairs_ >= kLeastPairsWithWaits && gains_only_at_best()) return 1;
   return exponential(-(is_clear ? by_longest_ : by_shortest_).median());

@@ -7,6 +7,9 @@
 //
 // Long waits hide that contradiction. But where ranks take turns to be late, the shortest time is that of another rank
 // from block to block. A gain that only the shortest times show must therefore hold in the worse block of most pairs.
+//
+// The better block counts, because disturbances only add time. That flatters rail failover beside a far slower NIC,
+// whose retries of that NIC stall some calls. There, a challenger also wins if it is faster on average.
 #pragma once
 
 #include <array>
@@ -26,8 +29,10 @@ class Judge {
     std::array<double, 2> longest;
   };
 
-  // `sees_transfer`: false where the shortest times include the wait too.
-  explicit Judge(bool sees_transfer = true) : sees_transfer_(sees_transfer) {}
+  // `sees_transfer`: false where the shortest times include the wait too. `holder_stalls`: the holder's slow blocks are
+  // its own doing.
+  explicit Judge(bool sees_transfer = true, bool holder_stalls = false)
+      : sees_transfer_(sees_transfer), holder_stalls_(holder_stalls) {}
 
   // A pair with a time of 0 only counts as a failed attempt.
   Verdict add(const Side& holder, const Side& challenger);
@@ -54,10 +59,14 @@ class Judge {
   bool is_contradicted() const;
   // The shortest times show a gain, but not in the worse block of most pairs.
   bool gains_only_at_best() const;
+  bool wins_on_average() const;
 
   bool sees_transfer_;
+  bool holder_stalls_;
   Gains by_shortest_;
   Gains by_longest_;
+  double held_sum_ = 0;  // these two of the shortest times of all blocks
+  double offered_sum_ = 0;
   size_t pairs_ = 0;
   size_t worse_blocks_won_ = 0;  // pairs in which the challenger's worse block has beaten the holder's
 };

@@ -125,7 +125,7 @@ void Study::adopt(const Variant& variant, double predicted, double measured) {
 }
 
 void Study::switch_first(size_t entrant, const std::array<double, 2>& before, double least_speed) {
-  expects_large_gain_ = least_speed < kSpeedForLargeGain;
+  expects_large_gain_ = has_far_slower_nic_ = least_speed < kSpeedForLargeGain;
   nominate(entrant);
   summary_.running = entrant;
   begin_round(Purpose::PairWithPast, {0, 0, entrant, entrant}, 1);
@@ -330,7 +330,11 @@ void Study::nominate(size_t entrant) {
   summary_.entrants[entrant].standing = summary_.entrants[choice_].standing = Standing::Racing;
   champion_ = choice_;
   nominee_ = entrant;
-  judge_ = Judge(needs_all_ranks(summary_.collective));
+  restart_judge();
+}
+
+void Study::restart_judge() {
+  judge_ = Judge(needs_all_ranks(summary_.collective), has_far_slower_nic_ && choice_ == 0);
 }
 
 // The order is drawn, so that neither always meets the same call of the job's iteration. The first pair begins with the
@@ -366,7 +370,7 @@ void Study::conclude_pair(const Judge::Side& holder, const Judge::Side& challeng
   const bool is_far_ahead = std::ranges::max(challenger.longest) < kShareOfPastToWin * std::ranges::min(holder.longest);
   if (purpose_ != Purpose::Pair && !(verdict == Judge::Verdict::Won && is_far_ahead)) {
     // Past times may be from before the network has changed, and one request may be disturbed. Neither can condemn.
-    judge_ = Judge(needs_all_ranks(summary_.collective));
+    restart_judge();
     held = offered = std::ranges::min(challenger.shortest);
     const bool one_may_do = std::exchange(expects_large_gain_, false) && offered > 0;
     if (!avoids_default_ || ratio > 0) return one_may_do ? begin_one_request(challenger) : begin_pair(nominee);

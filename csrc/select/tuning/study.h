@@ -106,6 +106,7 @@ class Study {
   bool begin_race_round();
   void end_race();
   void nominate(size_t entrant);
+  void restart_judge();
   void begin_pair(size_t nominee);
   void begin_one_request(const Judge::Side& nominee_times);
   void conclude_pair(const Judge::Side& holder, const Judge::Side& challenger, size_t nominee);
@@ -137,6 +138,7 @@ class Study {
   Watch watch_;
   size_t last_rival_ = 0;
   bool avoids_default_ = false;
+  bool has_far_slower_nic_ = false;
   bool expects_large_gain_ = false;
   bool has_settled_ = false;
   bool has_seen_change_ = false;

@@ -232,6 +232,29 @@ TEST(Judge, OneCallThatShowsNoLargeGainDecidesNothing) {
   }
 }
 
+// What a job keeps if every second call of the default stalls, as when failover retries a slow NIC.
+std::string kept_beside_failover(double least_speed, const std::array<double, 3>& healed_by_rank) {
+  Job job({});
+  job.switch_first(published("heal.1"), 0, /*has_dead_nic=*/false, least_speed);
+  bool stalls = false;
+  job.settle([&](const Variant& variant, size_t rank) {
+    if (variant.published) return healed_by_rank.at(rank);
+    if (rank == 0) stalls = !stalls;
+    return stalls ? 0.42 : 0.35;
+  });
+  return job.running();
+}
+
+TEST(Judge, BesideAFarSlowerNicASteadyPlanBeatsFailoverThatStalls) {
+  EXPECT_EQ(kept_beside_failover(0.1, {0.35, 0.35, 0.35}), "heal.1");
+  EXPECT_EQ(kept_beside_failover(0.5, {0.35, 0.35, 0.35}), "default");
+}
+
+TEST(Judge, StallsOfTheDefaultDoNotExcuseASlowerPlan) {
+  EXPECT_EQ(kept_beside_failover(0.1, {0.37, 0.37, 0.37}), "default");
+  EXPECT_EQ(kept_beside_failover(0.1, {0.35, 0.5, 0.5}), "default");
+}
+
 TEST(Judge, AHealedPlanIsOtherwiseJudgedOnFreshPairs) {
   for (const double before : {0.0, 0.01, 0.1}) {
     for (const auto& [healed, kept] :
