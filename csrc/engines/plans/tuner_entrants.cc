@@ -110,6 +110,7 @@ PlanTuner::Tracked PlanTuner::new_study(const Call& call, const Variant& fallbac
 PlanTuner::Options PlanTuner::options_of_healing(const Call& call, const Choice& choice, const StudyKey& key) {
   const Variant healed = published_variant(*adaptation_.schedule(static_cast<uint32_t>(call.schedule)));
   const double predicted = prediction_for(choice, choice.algorithm).value_or(1);
+  const double speed = static_cast<double>(least_speed()) / NicHealth::kFullSpeed;
   auto found = studies_.find(key);
   const StudySummary* const known = found == studies_.end() ? nullptr : &found->second.study.summary();
   // While estimates waver, schedules follow each other quickly. Only the successor of a winner runs at once too.
@@ -119,13 +120,14 @@ PlanTuner::Options PlanTuner::options_of_healing(const Call& call, const Choice&
     const bool may_go_back = settings::failover() || !has_dead_nic();
     const auto before =
         may_go_back ? unhealed_.of(call.request.collective, call.request.bytes) : std::array<double, 2>{};
-    study.switch_first(study.enter(healed, 0), before, static_cast<double>(least_speed()) / NicHealth::kFullSpeed);
+    study.switch_first(study.enter(healed, 0), before, speed);
     Tracked tracked{.study = std::move(study), .round = ++rounds_, .fault = HealedFault(least_speed())};
     found = studies_.insert_or_assign(key, std::move(tracked)).first;
     offer_times();
   }
   Study& study = found->second.study;
   study.replace(1, healed);
+  study.follow_speed(speed);
   study.avoid_default(has_dead_nic());
   report();
   return {&found->second, predicted / study.summary().entrants[0].predicted, {{1, call.schedule}}, choice};

@@ -14,9 +14,14 @@ constexpr double kOddsToWin = 20;
 constexpr double kOddsToWinAtTheEnd = 3;
 constexpr double kOddsToGiveUp = 0.3;
 constexpr size_t kMostFailedPairs = 2;
-constexpr size_t kLeastPairsForAverage = 2;
 // Fewer pairs do not show how much the wait for late ranks varies.
 constexpr size_t kLeastPairsWithWaits = 5;
+
+// A side stalls in a pair if its worse block takes this many times as long as the other side's.
+constexpr double kStall = 1.05;
+constexpr int kStallsToLose = 2;
+// Two pairs often show no stall.
+constexpr size_t kLeastPairsWithStalls = 4;
 
 // The noise is estimated from the gains themselves, and from a prior that counts as so many pairs.
 constexpr double kPriorPairs = 4;
@@ -82,7 +87,19 @@ bool Judge::Gains::is_clearly_large() const {
   return std::abs(median()) > kLargeGain && std::ranges::max(variances) < kUsualVariance;
 }
 
-Judge::Verdict Judge::add(const Side& holder, const Side& challenger) {
+void Judge::Stalls::add(const Side& holder, const Side& challenger) {
+  ++pairs;
+  const double ratio = std::ranges::max(holder.shortest) / std::ranges::max(challenger.shortest);
+  if (ratio > kStall) ++surplus;
+  if (ratio < 1 / kStall) --surplus;
+  for (size_t block = 0; block < holder.shortest.size(); ++block) {
+    held += holder.shortest[block];
+    offered += challenger.shortest[block];
+    saved += holder.longest[block] - challenger.longest[block];
+  }
+}
+
+Judge::Verdict Judge::add(const Side& holder, const Side& challenger, bool may_stall) {
   ++pairs_;
   const double held = best_of(holder.shortest);
   const double offered = best_of(challenger.shortest);
@@ -99,8 +116,11 @@ Judge::Verdict Judge::add(const Side& holder, const Side& challenger) {
     by_longest_.variances.push_back(
         squared((side->longest[0] - side->longest[1]) / std::max(best_of(side->shortest), transfer)));
   }
-  held_sum_ += holder.shortest[0] + holder.shortest[1];
-  offered_sum_ += challenger.shortest[0] + challenger.shortest[1];
+  if (may_stall) {
+    stalls_.add(holder, challenger);
+  } else {
+    stalls_ = {};
+  }
   if (std::ranges::max(challenger.shortest) < std::ranges::max(holder.shortest)) ++worse_blocks_won_;
   // A late rank may find all its data in its sockets, so one short block alone shows no large gain.
   const Side& leader = held < offered ? holder : challenger;
@@ -114,14 +134,17 @@ bool Judge::gains_only_at_best() const {
   return by_shortest_.median() > 0 && 2 * worse_blocks_won_ <= by_shortest_.values.size();
 }
 
-// One disturbed block can decide the average, so the challenger must also be no slower in the better blocks.
-bool Judge::wins_on_average() const {
-  return holder_stalls_ && by_shortest_.values.size() >= kLeastPairsForAverage && offered_sum_ < held_sum_ &&
-         std::min(by_shortest_.median(), by_longest_.median()) > -kLeastUsefulGain;
+bool Judge::may_win_by_stalls() const {
+  return stalls_.pairs > 0 && std::min(by_shortest_.median(), by_longest_.median()) > -kLeastUsefulGain;
+}
+
+bool Judge::wins_by_stalls() const {
+  return may_win_by_stalls() && stalls_.surplus >= kStallsToLose && stalls_.saved > 0 &&
+         logarithm(stalls_.held / stalls_.offered) > kLeastUsefulGain;
 }
 
 Judge::Verdict Judge::verdict() const {
-  if (wins_on_average()) return Verdict::Won;
+  if (wins_by_stalls()) return Verdict::Won;
   const double gain = by_shortest_.median();
   const bool is_credible = !is_contradicted();
   const bool shortest_decide = sees_transfer_ && is_credible && !gains_only_at_best();
@@ -138,12 +161,13 @@ Judge::Verdict Judge::verdict() const {
     return Verdict::Won;
   const bool is_hopeless = fair_odds <= kOddsToGiveUp ||
                            (by_shortest_.odds() <= kOddsToGiveUp && fair_odds < kOddsToWinAtTheEnd && is_credible);
-  return is_last || is_hopeless ? Verdict::Lost : Verdict::Open;
+  const bool awaits_stalls = may_win_by_stalls() && stalls_.pairs < kLeastPairsWithStalls;
+  return is_last || (is_hopeless && !awaits_stalls) ? Verdict::Lost : Verdict::Open;
 }
 
 double Judge::ratio() const {
   if (by_shortest_.values.empty()) return 0;
-  if (wins_on_average()) return offered_sum_ / held_sum_;
+  if (wins_by_stalls()) return stalls_.offered / stalls_.held;
   const bool is_clear = is_contradicted() || by_longest_.is_clearly_large() || by_longest_.odds() >= kOddsToWin;
   if (!is_clear && sees_transfer_ && pairs_ >= kLeastPairsWithWaits && gains_only_at_best()) return 1;
   return exponential(-(is_clear ? by_longest_ : by_shortest_).median());

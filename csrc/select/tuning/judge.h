@@ -8,8 +8,8 @@
 // Long waits hide that contradiction. But where ranks take turns to be late, the shortest time is that of another rank
 // from block to block. A gain that only the shortest times show must therefore hold in the worse block of most pairs.
 //
-// The better block counts, because disturbances only add time. That flatters rail failover beside a far slower NIC,
-// whose retries of that NIC stall some calls. There, a challenger also wins if it is faster on average.
+// The better block of a side counts, because disturbances only add time. That overrates rail failover beside a far
+// slower NIC, whose retries of that NIC stall some calls. There, repeated stalls count against the holder.
 #pragma once
 
 #include <array>
@@ -29,13 +29,11 @@ class Judge {
     std::array<double, 2> longest;
   };
 
-  // `sees_transfer`: false where the shortest times include the wait too. `holder_stalls`: the holder's slow blocks are
-  // its own doing.
-  explicit Judge(bool sees_transfer = true, bool holder_stalls = false)
-      : sees_transfer_(sees_transfer), holder_stalls_(holder_stalls) {}
+  // `sees_transfer`: false where the shortest times include the wait too.
+  explicit Judge(bool sees_transfer = true) : sees_transfer_(sees_transfer) {}
 
-  // A pair with a time of 0 only counts as a failed attempt.
-  Verdict add(const Side& holder, const Side& challenger);
+  // A pair with a time of 0 only counts as a failed attempt. `may_stall`: the holder itself may cause its slow blocks.
+  Verdict add(const Side& holder, const Side& challenger, bool may_stall = false);
   size_t pairs() const { return pairs_; }
   // The challenger's time over the holder's, as far as it is known; 0 without a measurement.
   double ratio() const;
@@ -55,18 +53,28 @@ class Judge {
     // The median is large, and far beyond the noise.
     bool is_clearly_large() const;
   };
+  // Both blocks of all pairs in which the holder may stall.
+  struct Stalls {
+    size_t pairs = 0;
+    int surplus = 0;  // the pairs with a stall of the holder, less those with one of the challenger
+    double held = 0;  // sums of the shortest times
+    double offered = 0;
+    double saved = 0;  // by the challenger, in the longest times
+
+    void add(const Side& holder, const Side& challenger);
+  };
   Verdict verdict() const;
   bool is_contradicted() const;
   // The shortest times show a gain, but not in the worse block of most pairs.
   bool gains_only_at_best() const;
-  bool wins_on_average() const;
+  // The holder may stall, and is not clearly ahead in the better blocks.
+  bool may_win_by_stalls() const;
+  bool wins_by_stalls() const;
 
   bool sees_transfer_;
-  bool holder_stalls_;
   Gains by_shortest_;
   Gains by_longest_;
-  double held_sum_ = 0;  // these two of the shortest times of all blocks
-  double offered_sum_ = 0;
+  Stalls stalls_;
   size_t pairs_ = 0;
   size_t worse_blocks_won_ = 0;  // pairs in which the challenger's worse block has beaten the holder's
 };

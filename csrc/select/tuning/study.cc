@@ -125,12 +125,15 @@ void Study::adopt(const Variant& variant, double predicted, double measured) {
 }
 
 void Study::switch_first(size_t entrant, const std::array<double, 2>& before, double least_speed) {
-  expects_large_gain_ = has_far_slower_nic_ = least_speed < kSpeedForLargeGain;
+  follow_speed(least_speed);
+  expects_large_gain_ = has_far_slower_nic_;
   nominate(entrant);
   summary_.running = entrant;
   begin_round(Purpose::PairWithPast, {0, 0, entrant, entrant}, 1);
   for (const double seconds : before) round_.fill_block(seconds);
 }
+
+void Study::follow_speed(double least_speed) { has_far_slower_nic_ = least_speed < kSpeedForLargeGain; }
 
 void Study::replace(size_t entrant, const Variant& variant) {
   Entrant& replaced = summary_.entrants[entrant];
@@ -330,11 +333,7 @@ void Study::nominate(size_t entrant) {
   summary_.entrants[entrant].standing = summary_.entrants[choice_].standing = Standing::Racing;
   champion_ = choice_;
   nominee_ = entrant;
-  restart_judge();
-}
-
-void Study::restart_judge() {
-  judge_ = Judge(needs_all_ranks(summary_.collective), has_far_slower_nic_ && choice_ == 0);
+  judge_ = Judge(needs_all_ranks(summary_.collective));
 }
 
 // The order is drawn, so that neither always meets the same call of the job's iteration. The first pair begins with the
@@ -363,14 +362,14 @@ void Study::conclude_pair(const Judge::Side& holder, const Judge::Side& challeng
     nominate(nominee);
     return begin_pair(nominee);
   }
-  Judge::Verdict verdict = judge_.add(holder, challenger);
+  Judge::Verdict verdict = judge_.add(holder, challenger, has_far_slower_nic_ && choice_ == 0);
   const double ratio = judge_.ratio();
   double& held = summary_.entrants[choice_].measured;
   double& offered = summary_.entrants[nominee].measured;
   const bool is_far_ahead = std::ranges::max(challenger.longest) < kShareOfPastToWin * std::ranges::min(holder.longest);
   if (purpose_ != Purpose::Pair && !(verdict == Judge::Verdict::Won && is_far_ahead)) {
     // Past times may be from before the network has changed, and one request may be disturbed. Neither can condemn.
-    restart_judge();
+    judge_ = Judge(needs_all_ranks(summary_.collective));
     held = offered = std::ranges::min(challenger.shortest);
     const bool one_may_do = std::exchange(expects_large_gain_, false) && offered > 0;
     if (!avoids_default_ || ratio > 0) return one_may_do ? begin_one_request(challenger) : begin_pair(nominee);

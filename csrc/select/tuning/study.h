@@ -47,6 +47,8 @@ class Study {
   // large gain over these spares entrant 0 further requests. `least_speed`: that of the slowest NIC, as a fraction.
   // Where it explains such a gain, one fresh request of entrant 0 can show it too. Call before any request.
   void switch_first(size_t entrant, const std::array<double, 2>& before, double least_speed);
+  // Updates that speed. Beside a far slower NIC, the stalls of entrant 0 count against it.
+  void follow_speed(double least_speed);
   // While set, entrant 0 may never finish. It then gets no rematch, and no pair unless it has such times.
   void avoid_default(bool avoids) { avoids_default_ = avoids; }
   // Another variant takes the entrant's place and its standing. If that has lost, it gets the next rematch.
@@ -106,7 +108,6 @@ class Study {
   bool begin_race_round();
   void end_race();
   void nominate(size_t entrant);
-  void restart_judge();
   void begin_pair(size_t nominee);
   void begin_one_request(const Judge::Side& nominee_times);
   void conclude_pair(const Judge::Side& holder, const Judge::Side& challenger, size_t nominee);

@@ -232,27 +232,60 @@ TEST(Judge, OneCallThatShowsNoLargeGainDecidesNothing) {
   }
 }
 
-// What a job keeps if every second call of the default stalls, as when failover retries a slow NIC.
-std::string kept_beside_failover(double least_speed, const std::array<double, 3>& healed_by_rank) {
-  Job job({});
-  job.switch_first(published("heal.1"), 0, /*has_dead_nic=*/false, least_speed);
-  bool stalls = false;
-  job.settle([&](const Variant& variant, size_t rank) {
+// Every second call of the default stalls, as when failover retries a slow NIC.
+Times beside_failover(const std::array<double, 3>& healed_by_rank) {
+  return [healed_by_rank, stalls = false](const Variant& variant, size_t rank) mutable {
     if (variant.published) return healed_by_rank.at(rank);
     if (rank == 0) stalls = !stalls;
     return stalls ? 0.42 : 0.35;
-  });
-  return job.running();
+  };
+}
+
+// A job that has switched to its plan for a NIC at a tenth, and has judged it at `least_speed`.
+Job judged_at(double least_speed, const Times& times) {
+  Job job({});
+  job.switch_first(published("heal.1"), 0, /*has_dead_nic=*/false, /*least_speed=*/0.1);
+  job.follow_speed(least_speed);
+  job.settle(times);
+  return job;
 }
 
 TEST(Judge, BesideAFarSlowerNicASteadyPlanBeatsFailoverThatStalls) {
-  EXPECT_EQ(kept_beside_failover(0.1, {0.35, 0.35, 0.35}), "heal.1");
-  EXPECT_EQ(kept_beside_failover(0.5, {0.35, 0.35, 0.35}), "default");
+  const Job job = judged_at(0.1, beside_failover({0.35, 0.35, 0.35}));
+  EXPECT_EQ(job.running(), "heal.1");
+  EXPECT_NEAR(job.summary().entrants[0].measured, 0.385, 1e-3);
+  EXPECT_NEAR(job.summary().entrants[1].measured, 0.35, 1e-3);
+  EXPECT_EQ(judged_at(0.5, beside_failover({0.35, 0.35, 0.35})).running(), "default");
 }
 
 TEST(Judge, StallsOfTheDefaultDoNotExcuseASlowerPlan) {
-  EXPECT_EQ(kept_beside_failover(0.1, {0.37, 0.37, 0.37}), "default");
-  EXPECT_EQ(kept_beside_failover(0.1, {0.35, 0.5, 0.5}), "default");
+  EXPECT_EQ(judged_at(0.1, beside_failover({0.37, 0.37, 0.37})).running(), "default");
+  EXPECT_EQ(judged_at(0.1, beside_failover({0.35, 0.5, 0.5})).running(), "default");
+  Judge judge;
+  for (int pair = 0; pair < 4; ++pair) {
+    EXPECT_NE(judge.add({{0.35, 0.42}, {0.35, 0.42}}, {{0.35, 0.35}, {0.35, 0.7}}, true), Judge::Verdict::Won);
+  }
+}
+
+TEST(Judge, AStallMustRepeatAndGetsFourPairsForThat) {
+  const Judge::Side steady{{1, 1}, {1, 1}}, stalled{{1, 1.5}, {1, 1.5}};
+  for (const bool repeats : {false, true}) {
+    Judge judge;
+    for (const Judge::Side& holder : {steady, steady, stalled}) {
+      EXPECT_EQ(judge.add(holder, steady, true), Judge::Verdict::Open);
+    }
+    EXPECT_EQ(judge.add(repeats ? stalled : steady, steady, true) == Judge::Verdict::Won, repeats);
+  }
+}
+
+// With this noise, a side stalls in one pair of six. Two more stalls than the other side has then come by chance in
+// about one run of ten.
+TEST(Judge, NoiseSeldomPassesForStalls) {
+  for (const std::pair<double, double>& healed_and_bound : {std::pair(1.0, 0.15), std::pair(1.1, 0.01)}) {
+    const Times times = by_label({{"default", 1}}, healed_and_bound.first);
+    EXPECT_LT(share_of_runs([&](unsigned seed) { return judged_at(0.1, noisy(times, seed)).running() == "heal.1"; }),
+              healed_and_bound.second);
+  }
 }
 
 TEST(Judge, AHealedPlanIsOtherwiseJudgedOnFreshPairs) {

@@ -46,6 +46,9 @@ class Job {
       study.avoid_default(has_dead_nic);
     }
   }
+  void follow_speed(double least_speed) {
+    for (Study& study : ranks_) study.follow_speed(least_speed);
+  }
   void remove(size_t entrant) {
     for (Study& study : ranks_) study.remove(entrant);
   }
