@@ -90,7 +90,7 @@ bool Judge::Gains::is_clearly_large() const {
 void Judge::Stalls::add(const Side& holder, const Side& challenger) {
   ++pairs;
   const double ratio = std::ranges::max(holder.shortest) / std::ranges::max(challenger.shortest);
-  if (ratio > kStall) ++surplus;
+  if (ratio > kStall && std::ranges::max(holder.longest) > std::ranges::max(challenger.longest)) ++surplus;
   if (ratio < 1 / kStall) --surplus;
   for (size_t block = 0; block < holder.shortest.size(); ++block) {
     held += holder.shortest[block];
@@ -116,7 +116,7 @@ Judge::Verdict Judge::add(const Side& holder, const Side& challenger, bool may_s
     by_longest_.variances.push_back(
         squared((side->longest[0] - side->longest[1]) / std::max(best_of(side->shortest), transfer)));
   }
-  if (may_stall) {
+  if (may_stall && sees_transfer_) {
     stalls_.add(holder, challenger);
   } else {
     stalls_ = {};

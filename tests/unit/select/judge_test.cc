@@ -262,8 +262,15 @@ TEST(Judge, StallsOfTheDefaultDoNotExcuseASlowerPlan) {
   EXPECT_EQ(judged_at(0.1, beside_failover({0.37, 0.37, 0.37})).running(), "default");
   EXPECT_EQ(judged_at(0.1, beside_failover({0.35, 0.5, 0.5})).running(), "default");
   Judge judge;
+  for (const double wait : {0.6, 0.0, 0.0, 0.0}) {
+    EXPECT_NE(judge.add({{0.35, 0.42}, {0.35, 0.42 + wait}}, {{0.35, 0.35}, {0.35, 0.7}}, true), Judge::Verdict::Won);
+  }
+}
+
+TEST(Judge, TimesThatIncludeWaitsShowNoStalls) {
+  Judge judge(/*sees_transfer=*/false);
   for (int pair = 0; pair < 4; ++pair) {
-    EXPECT_NE(judge.add({{0.35, 0.42}, {0.35, 0.42}}, {{0.35, 0.35}, {0.35, 0.7}}, true), Judge::Verdict::Won);
+    EXPECT_NE(judge.add({{1, 1.5}, {1, 1.5}}, {{1, 1}, {1, 1}}, true), Judge::Verdict::Won);
   }
 }
 
