@@ -69,6 +69,17 @@ std::vector<double> champion_times(const Round& round, std::span<const float> ag
   return times;
 }
 
+// By entrant, of those that have one.
+std::map<size_t, double> longest_times(const Round& round, const RoundTimes& times) {
+  std::map<size_t, double> longest;
+  for (size_t block = 0; block < round.size(); ++block) {
+    if (times.longest[block] <= 0) continue;
+    double& its = longest[round.entrant_of(block)];
+    its = std::max<double>(its, times.longest[block]);
+  }
+  return longest;
+}
+
 // Somebody has asked for it, so it does not compete with the built-in variants for a place in the race.
 bool is_invited(const Variant& variant) {
   return variant.published || variant == real_nccl_variant() || is_balanced(variant);
@@ -394,6 +405,9 @@ void Study::conclude_pair(const Judge::Side& holder, const Judge::Side& challeng
 
 void Study::conclude(RoundTimes times) {
   const Round round = std::exchange(round_, {});
+  if (purpose_ != Purpose::Watch) {
+    for (const auto& [entrant, seconds] : longest_times(round, times)) longest_[entrant] = seconds;
+  }
   if (!needs_all_ranks(summary_.collective)) {
     for (size_t block = 0; block < round.size(); ++block) {
       if (times.shortest[block] > 0) times.shortest[block] = times.longest[block];
@@ -410,7 +424,7 @@ void Study::conclude(RoundTimes times) {
   const bool is_current = round.entrant_of(0) == champion_;
   double& known = summary_.entrants[champion_].measured;
   if (purpose_ == Purpose::Watch) {
-    if (is_current && is_watched()) conclude_watch(round, agreed);
+    if (is_current && is_watched()) conclude_watch(round, agreed, times.longest);
     return;
   }
   if (const double seconds = median_of(champion_times(round, agreed)); is_current && seconds > 0) known = seconds;
@@ -511,8 +525,9 @@ void Study::elapse(double seconds) {
 }
 
 // The known time stays as it was when the champion won, so that a slow drift adds up.
-void Study::conclude_watch(const Round& round, std::span<const float> agreed) {
-  const double seconds = median_of(champion_times(round, agreed));
+void Study::conclude_watch(const Round& round, std::span<const float> agreed, std::span<const float> longest) {
+  const double delayed = delay_of_some_ranks(champion_times(round, longest), longest_[champion_]);
+  const double seconds = std::max(median_of(champion_times(round, agreed)), delayed);
   double& known = summary_.entrants[champion_].measured;
   if (known == 0) known = seconds;
   if (seconds > 0 && watch_.has_changed(seconds, known)) {

@@ -15,6 +15,7 @@
 #include <array>
 #include <cstdint>
 #include <functional>
+#include <map>
 #include <optional>
 #include <span>
 #include <vector>
@@ -112,7 +113,7 @@ class Study {
   void begin_one_request(const Judge::Side& nominee_times);
   void conclude_pair(const Judge::Side& holder, const Judge::Side& challenger, size_t nominee);
   void take_ratios(const Round& round, std::span<const float> agreed);
-  void conclude_watch(const Round& round, std::span<const float> agreed);
+  void conclude_watch(const Round& round, std::span<const float> agreed, std::span<const float> longest);
   void promote_winner(size_t least_blocks);
   void drop_losers();
   void reopen_for(size_t entrant);
@@ -137,6 +138,7 @@ class Study {
   Judge::Side nominee_times_{};  // of its last pair, with which one request of the choice is compared
 
   Watch watch_;
+  std::map<size_t, double> longest_;  // by entrant: the longest time of all ranks in its last round of trials
   size_t last_rival_ = 0;
   bool avoids_default_ = false;
   bool has_far_slower_nic_ = false;

@@ -21,8 +21,17 @@ constexpr int kEvidenceNeeded = 8;
 constexpr int kEvidenceOfLargeChange = 4;
 // A load that comes and goes would otherwise keep the job in trials that change nothing.
 constexpr int kMostPatience = 16;
+// The wait for a late rank also lengthens the longest times, but it varies more than this, or grows less.
+constexpr double kSteadyDelay = 1.3;
+constexpr double kLargeDelay = 4;
 
 }  // namespace
+
+double delay_of_some_ranks(std::span<const double> longest, double known) {
+  if (longest.size() < 2 || known <= 0) return 0;
+  const auto [least, most] = std::ranges::minmax(longest);
+  return least > kLargeDelay * known && most < kSteadyDelay * least ? least : 0;
+}
 
 void Watch::restart(size_t choice) {
   if (has_fired_) patience_ = choice == choice_ ? std::min(2 * patience_, kMostPatience) : 1;

@@ -2,8 +2,13 @@
 #pragma once
 
 #include <cstddef>
+#include <span>
 
 namespace theseus {
+
+// A slow NIC can delay some ranks only, so that the shortest times stay as they were. Returns the least of a watch's
+// `longest` times if these show such a delay, and otherwise 0. `known`: the longest time in the trials; 0: none.
+double delay_of_some_ranks(std::span<const double> longest, double known);
 
 class Watch {
  public:

@@ -53,6 +53,25 @@ TEST(Study, ARaceBeginsWhenTheChoicesTimeDoublesOrStaysAThirdOff) {
   EXPECT_LT(3 * requests_until_race(0.21), requests_until_race(0.19));
 }
 
+// The same once only the last rank takes longer, by each of `delays` in turn.
+int requests_until_race_with_delays(std::vector<double> delays) {
+  Job job({"other"});
+  const Times usual = by_label({{"default", 0.1}}, 10);
+  job.settle(usual);
+  size_t turn = 0;
+  return job.requests_while_settled(
+      [&](const Variant& variant, size_t rank) {
+        return usual(variant, rank) + (rank == 2 ? delays[turn++ % delays.size()] : 0);
+      },
+      1000);
+}
+
+TEST(Study, ARaceBeginsWhenOneRankIsSteadilyFarSlowerButNotWhenItWaits) {
+  EXPECT_LE(requests_until_race_with_delays({1}), 2 * 7);  // two checks: a pause, three blocks and the agreement
+  EXPECT_EQ(requests_until_race_with_delays({0.2}), 1000);
+  EXPECT_EQ(requests_until_race_with_delays({1, 2, 3}), 1000);
+}
+
 TEST(Study, ItFollowsALastingChangeThereAndBack) {
   for (const bool stored : {false, true}) {
     Job job({"a", "b", "frugal", "c"});
