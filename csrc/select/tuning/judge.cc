@@ -146,8 +146,7 @@ bool Judge::wins_by_stalls() const {
 Judge::Verdict Judge::verdict() const {
   if (wins_by_stalls()) return Verdict::Won;
   const double gain = by_shortest_.median();
-  const bool is_credible = !is_contradicted();
-  const bool shortest_decide = sees_transfer_ && is_credible && !gains_only_at_best();
+  const bool shortest_decide = sees_transfer_ && !is_contradicted() && !gains_only_at_best();
   const bool both_agree = by_longest_.is_clearly_large() && gain * by_longest_.median() > 0;
   const bool may_be_luck = !sees_transfer_ && pairs_ == 1 && gain > 0 && gain < 2 * kLargeGain;
   if ((both_agree && !may_be_luck) || (std::abs(gain) > kLargeGain && shortest_decide))
@@ -159,10 +158,14 @@ Judge::Verdict Judge::verdict() const {
   const double fair_odds = by_longest_.odds();
   if (pairs_ >= kLeastPairsWithWaits && fair_odds >= kOddsToWin && by_longest_.median() > kLeastUsefulGain)
     return Verdict::Won;
-  const bool is_hopeless = fair_odds <= kOddsToGiveUp ||
-                           (by_shortest_.odds() <= kOddsToGiveUp && fair_odds < kOddsToWinAtTheEnd && is_credible);
-  const bool awaits_stalls = may_win_by_stalls() && stalls_.pairs < kLeastPairsWithStalls;
-  return is_last || (is_hopeless && !awaits_stalls) ? Verdict::Lost : Verdict::Open;
+  return is_last || is_hopeless() ? Verdict::Lost : Verdict::Open;
+}
+
+bool Judge::is_hopeless() const {
+  if (may_win_by_stalls() && stalls_.pairs < kLeastPairsWithStalls) return false;
+  const double fair_odds = by_longest_.odds();
+  return fair_odds <= kOddsToGiveUp ||
+         (by_shortest_.odds() <= kOddsToGiveUp && fair_odds < kOddsToWinAtTheEnd && !is_contradicted());
 }
 
 double Judge::ratio() const {

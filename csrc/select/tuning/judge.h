@@ -64,6 +64,7 @@ class Judge {
     void add(const Side& holder, const Side& challenger);
   };
   Verdict verdict() const;
+  bool is_hopeless() const;
   bool is_contradicted() const;
   // The shortest times show a gain, but not in the worse block of most pairs.
   bool gains_only_at_best() const;

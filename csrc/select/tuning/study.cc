@@ -526,7 +526,10 @@ void Study::elapse(double seconds) {
 
 // The known time stays as it was when the champion won, so that a slow drift adds up.
 void Study::conclude_watch(const Round& round, std::span<const float> agreed, std::span<const float> longest) {
-  const double delayed = delay_of_some_ranks(champion_times(round, longest), longest_[champion_]);
+  const std::vector<double> slowest = champion_times(round, longest);
+  double& usual = longest_[champion_];
+  if (usual == 0 && !slowest.empty()) usual = std::ranges::max(slowest);  // a stored choice has had no trials
+  const double delayed = delay_of_some_ranks(slowest, usual);
   const double seconds = std::max(median_of(champion_times(round, agreed)), delayed);
   double& known = summary_.entrants[champion_].measured;
   if (known == 0) known = seconds;

@@ -21,7 +21,7 @@ constexpr int kEvidenceNeeded = 8;
 constexpr int kEvidenceOfLargeChange = 4;
 // A load that comes and goes would otherwise keep the job in trials that change nothing.
 constexpr int kMostPatience = 16;
-// The wait for a late rank also lengthens the longest times, but it varies more than this, or grows less.
+// The wait for a late rank also lengthens the longest times, but it mostly varies more than this, or grows less.
 constexpr double kSteadyDelay = 1.3;
 constexpr double kLargeDelay = 4;
 

@@ -72,6 +72,13 @@ TEST(Study, ARaceBeginsWhenOneRankIsSteadilyFarSlowerButNotWhenItWaits) {
   EXPECT_EQ(requests_until_race_with_delays({1, 2, 3}), 1000);
 }
 
+TEST(Study, AStoredChoiceIsWatchedForOneSlowRankToo) {
+  Job job({"other"});
+  job.adopt({"default"}, 0.1);
+  EXPECT_EQ(job.requests_while_settled(by_label({{"default", 0.1}}, 10), 20), 20);
+  EXPECT_LT(job.requests_while_settled([](const Variant&, size_t rank) { return rank == 2 ? 1 : 0.1; }, 1000), 1000);
+}
+
 TEST(Study, ItFollowsALastingChangeThereAndBack) {
   for (const bool stored : {false, true}) {
     Job job({"a", "b", "frugal", "c"});
