@@ -1,7 +1,7 @@
 """The two promises: programs written against a release keep working, and the files that it stored still open.
 
 Each folder here is a released commit: its interface (interface.py), and files that its own build wrote or read.
-The tuning file is opened in tests/process/test_tuner.py, and the record in tests/unit/python/test_recording.py.
+The tuning file is opened in tests/process/test_tuner.py, and the record in tests/unit/python/test_record_file.py.
 """
 
 import json
