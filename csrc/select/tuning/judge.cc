@@ -17,7 +17,8 @@ constexpr size_t kMostFailedPairs = 2;
 // Fewer pairs do not show how much the wait for late ranks varies.
 constexpr size_t kLeastPairsWithWaits = 5;
 
-// A side stalls in a pair if its worse block takes this many times as long as the other side's.
+// A side stalls in a pair if its worse block takes this many times as long as the other side's. The holder's longest
+// time must be higher too, so that no wait for a late rank passes for its stall.
 constexpr double kStall = 1.05;
 constexpr int kStallsToLose = 2;
 // Two pairs often show no stall.

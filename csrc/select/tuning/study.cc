@@ -185,6 +185,7 @@ void Study::settle(size_t winner) {
     if (entrant.standing != Standing::Removed) entrant.standing = Standing::Slower;
   }
   summary_.entrants[winner].standing = Standing::Chosen;
+  has_seen_change_ |= has_seen_delay_ && winner != choice_;
   choice_ = champion_ = summary_.running = warm_ = winner;
   summary_.settled = true;
   spent_ = 0;
@@ -529,14 +530,19 @@ void Study::conclude_watch(const Round& round, std::span<const float> agreed, st
   const std::vector<double> slowest = champion_times(round, longest);
   double& usual = longest_[champion_];
   if (usual == 0 && !slowest.empty()) usual = std::ranges::max(slowest);  // a stored choice has had no trials
-  const double delayed = delay_of_some_ranks(slowest, usual);
-  const double seconds = std::max(median_of(champion_times(round, agreed)), delayed);
+  const double transfer = median_of(champion_times(round, agreed));
+  const double seconds = std::max(transfer, delay_of_some_ranks(slowest, usual));
   double& known = summary_.entrants[champion_].measured;
   if (known == 0) known = seconds;
   if (seconds > 0 && watch_.has_changed(seconds, known)) {
+    if (watch_.has_confirmed()) {
+      // A delay of some ranks may be a mere wait for a late one. It was more than that if another variant ever wins.
+      const bool is_delay = is_unchanged(transfer, known);
+      has_seen_delay_ |= is_delay;
+      has_seen_change_ |= !is_delay;
+    }
     known = seconds;
     explores_ = true;
-    has_seen_change_ |= watch_.has_confirmed();
     return reopen_for_all();
   }
   if (round.size() == kWatchedBlocks) return;

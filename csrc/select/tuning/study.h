@@ -145,6 +145,7 @@ class Study {
   bool expects_large_gain_ = false;
   bool has_settled_ = false;
   bool has_seen_change_ = false;
+  bool has_seen_delay_ = false;  // a lasting change of only the longest times
 
   Round round_;
   Purpose purpose_ = Purpose::Race;

@@ -33,6 +33,8 @@ double delay_of_some_ranks(std::span<const double> longest, double known) {
   return least > kLargeDelay * known && most < kSteadyDelay * least ? least : 0;
 }
 
+bool is_unchanged(double seconds, double known) { return std::max(seconds / known, known / seconds) < kSmallChange; }
+
 void Watch::restart(size_t choice) {
   if (has_fired_) patience_ = choice == choice_ ? std::min(2 * patience_, kMostPatience) : 1;
   choice_ = choice;
@@ -59,11 +61,12 @@ void Watch::charge(double seconds) {
 }
 
 bool Watch::has_changed(double seconds, double known) {
-  const double factor = std::max(seconds / known, known / seconds);
+  const bool is_same = is_unchanged(seconds, known);
+  const bool is_large = std::max(seconds / known, known / seconds) >= kLargeChange;
   const int sign = seconds > known ? 1 : -1;
-  has_confirmed_ |= factor < kSmallChange;
-  if (factor < kSmallChange || sign * evidence_ < 0) evidence_ = 0;
-  if (factor >= kSmallChange) evidence_ += sign * (factor >= kLargeChange ? kEvidenceOfLargeChange : 1);
+  has_confirmed_ |= is_same;
+  if (is_same || sign * evidence_ < 0) evidence_ = 0;
+  if (!is_same) evidence_ += sign * (is_large ? kEvidenceOfLargeChange : 1);
   has_fired_ = std::abs(evidence_) >= patience_ * kEvidenceNeeded;
   return has_fired_;
 }

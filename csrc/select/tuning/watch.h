@@ -10,6 +10,9 @@ namespace theseus {
 // `longest` times if these show such a delay, and otherwise 0. `known`: the longest time in the trials; 0: none.
 double delay_of_some_ranks(std::span<const double> longest, double known);
 
+// Whether two times of one choice differ by so little that a watch takes them for the same.
+bool is_unchanged(double seconds, double known);
+
 class Watch {
  public:
   // A race has ended with this entrant.

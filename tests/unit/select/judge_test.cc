@@ -267,6 +267,16 @@ TEST(Judge, StallsOfTheDefaultDoNotExcuseASlowerPlan) {
   }
 }
 
+TEST(Judge, StallsDoNotCountIfTheLongestTimesAreLowerInAll) {
+  const Judge::Side steady{{0.35, 0.35}, {0.35, 0.35}}, stalled{{0.35, 0.42}, {0.35, 0.42}};
+  for (const double longest : {0.35, 1.0}) {
+    Judge judge;
+    judge.add(steady, {{0.35, 0.35}, {0.35, longest}}, true);
+    judge.add(stalled, steady, true);
+    EXPECT_EQ(judge.add(stalled, steady, true) == Judge::Verdict::Won, longest < 1);
+  }
+}
+
 TEST(Judge, TimesThatIncludeWaitsShowNoStalls) {
   Judge judge(/*sees_transfer=*/false);
   for (int pair = 0; pair < 4; ++pair) {

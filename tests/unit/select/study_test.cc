@@ -72,6 +72,27 @@ TEST(Study, ARaceBeginsWhenOneRankIsSteadilyFarSlowerButNotWhenItWaits) {
   EXPECT_EQ(requests_until_race_with_delays({1, 2, 3}), 1000);
 }
 
+// Whether results stay out of the tuning file after a race that began when the default took `by_rank` instead of 0.1.
+bool sees_change(const std::array<double, 3>& by_rank, const std::array<double, 3>& other, const std::string& winner) {
+  Job job({"other"});
+  const Times usual = by_label({{"default", 0.1}}, 0.2);
+  job.settle(usual);
+  EXPECT_EQ(job.requests_while_settled(usual, 20), 20);
+  const Times times = [&](const Variant& variant, size_t rank) {
+    return (variant.name == "default" ? by_rank : other).at(rank);
+  };
+  EXPECT_LT(job.requests_while_settled(times, 1000), 1000);
+  for (int i = 0; i < 3000; ++i) job.request(times);  // the race, and rematches
+  EXPECT_EQ(job.running(), winner);
+  return job.has_seen_change();
+}
+
+TEST(Study, ADelayOfSomeRanksIsAChangeOfTheMachineOnlyIfAnotherVariantWins) {
+  EXPECT_FALSE(sees_change({0.1, 1.1, 1.1}, {0.2, 1.2, 1.2}, "default"));  // the first rank is late
+  EXPECT_TRUE(sees_change({0.1, 0.1, 1.1}, {0.2, 0.2, 0.2}, "other"));
+  EXPECT_TRUE(sees_change({0.3, 1.3, 1.3}, {0.6, 1.6, 1.6}, "default"));
+}
+
 TEST(Study, AStoredChoiceIsWatchedForOneSlowRankToo) {
   Job job({"other"});
   job.adopt({"default"}, 0.1);
