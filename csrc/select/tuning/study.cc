@@ -537,7 +537,8 @@ void Study::conclude_watch(const Round& round, std::span<const float> agreed, st
   if (seconds > 0 && watch_.has_changed(seconds, known)) {
     if (watch_.has_confirmed()) {
       // A delay of some ranks may be a mere wait for a late one. It was more than that if another variant ever wins.
-      const bool is_delay = is_unchanged(transfer, known);
+      // The late rank itself may become faster, since its data has arrived meanwhile.
+      const bool is_delay = transfer < seconds && (transfer < known || is_unchanged(transfer, known));
       has_seen_delay_ |= is_delay;
       has_seen_change_ |= !is_delay;
     }

@@ -89,6 +89,8 @@ bool sees_change(const std::array<double, 3>& by_rank, const std::array<double, 
 
 TEST(Study, ADelayOfSomeRanksIsAChangeOfTheMachineOnlyIfAnotherVariantWins) {
   EXPECT_FALSE(sees_change({0.1, 1.1, 1.1}, {0.2, 1.2, 1.2}, "default"));  // the first rank is late
+  EXPECT_FALSE(sees_change({0.07, 1.1, 1.1}, {0.14, 1.2, 1.2}, "default"));
+  EXPECT_TRUE(sees_change({0.07, 0.07, 0.07}, {0.14, 0.14, 0.14}, "default"));
   EXPECT_TRUE(sees_change({0.1, 0.1, 1.1}, {0.2, 0.2, 0.2}, "other"));
   EXPECT_TRUE(sees_change({0.3, 1.3, 1.3}, {0.6, 1.6, 1.6}, "default"));
 }
