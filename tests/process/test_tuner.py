@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -94,6 +95,22 @@ def test_the_next_job_begins_with_the_stored_choice(tmp_path: Path) -> None:
 
     with Ranks("tuner_bodies.serve", 2, only_rank_0, {**TUNE, "THESEUS_ALGO": "direct"}) as ranks:
         assert {name.partition("+")[0] for name in measured(settle(ranks))} == {"direct"}
+
+
+@pytest.mark.realtime
+def test_times_from_beside_a_late_rank_do_not_replace_the_stored_ones(tmp_path: Path) -> None:
+    file = tmp_path / "tuning"
+    settings = {**TUNE, "THESEUS_TUNE_FILE": str(file), "THESEUS_ALGO": "direct"}
+    with Ranks("tuner_bodies.serve", 2, paced_hosts, settings) as ranks:
+        ranks.tell(do="stay_settled", count=COUNT, requests=1500)
+        ranks.wait_for("done")
+        stored = file.read_text().splitlines()
+        ranks.tell(do="race_with_late_rank", count=COUNT)
+        ranks.wait_for("done")
+        end(ranks)
+    # Only another variant that has won a rematch may follow the last result.
+    choices = [line.split()[3] for line in file.read_text().splitlines()[len(stored) - 1 :]]
+    assert all(earlier != later for earlier, later in pairwise(choices))
 
 
 def test_a_faulty_file_is_named_and_left_alone(tmp_path: Path) -> None:

@@ -54,6 +54,25 @@ def settle(world: Communicator, count: int, how: str = "plain", position: int = 
     return explain(world, count)
 
 
+def stay_settled(world: Communicator, count: int, requests: int) -> dict[str, Any]:
+    """Runs until that many requests in a row have begun no race."""
+    in_a_row = 0
+    while in_a_row < requests:
+        one_iteration(world, "plain", count, 0)
+        in_a_row = in_a_row + 1 if explain(world, count)["settled"] else 0
+    return explain(world, count)
+
+
+def race_with_late_rank(world: Communicator, count: int) -> dict[str, Any]:
+    """Rank 0 is late for each request, until that has begun a race and the race has ended."""
+    for settled in (True, False):
+        while explain(world, count)["settled"] == settled:
+            if world.rank == 0:
+                time.sleep(0.03)
+            one_iteration(world, "plain", count, 0)
+    return explain(world, count)
+
+
 def first_round(world: Communicator, count: int, how: str) -> dict[str, Any]:
     while sum(bool(each["measured"]) for each in explain(world, count)["candidates"]) < 2:
         one_iteration(world, how, count, 0)
@@ -89,7 +108,8 @@ def gpu_traffic(world: Communicator, count: int, schedule: str) -> dict[str, Any
 
 
 def serve(rank: int, ranks: int) -> None:
-    commands = {each.__name__: each for each in (settle, first_round, run_until_told, gpu_traffic)}
+    functions = (settle, stay_settled, race_with_late_rank, first_round, run_until_told, gpu_traffic)
+    commands = {each.__name__: each for each in functions}
     with join(rank, ranks) as world:
         if "THESEUS_NICS" in os.environ:
             say("nics", nics=[nic["id"] for nic in _core.FlowPage(_core.flow_page_fd()).head()["nics"]])

@@ -158,17 +158,19 @@ void PlanTuner::conclude(Tracked& tracked, const RoundTimes& times) {
            (entry.second.is_ready() || entry.second.is_pending());
   });
   if (tracked.was_watched && !summary.settled) {
-    tracked.kept.reset();  // its stored time may be what was wrong
+    // Its stored time may be what was wrong. A confirmed one stays, since this race may run beside a late rank.
+    if (!tracked.study.has_confirmed_time()) tracked.kept.reset();
     THESEUS_INFO(kLogTuning, "%s of %lu bytes: the times have changed, and the tuner begins again",
                  name_of(summary.collective), static_cast<unsigned long>(summary.bytes));
   }
-  if (!summary.settled || summary.trials == 0 || std::exchange(tracked.kept, summary.running) == summary.running)
-    return;
+  if (!summary.settled || summary.trials == 0) return;
+  const bool is_new = std::exchange(tracked.kept, summary.running) != summary.running;
+  if (!is_new && tracked.was_watched) return;
   const Entrant& chosen = summary.entrants[summary.running];
   THESEUS_INFO(kLogTuning, "%s of %lu bytes: the tuner keeps %s after %lu trials", name_of(summary.collective),
                static_cast<unsigned long>(summary.bytes), label_of(chosen.variant).c_str(),
                static_cast<unsigned long>(summary.trials));
-  if (store_ != nullptr && !chosen.variant.published && has_plans(summary.collective) && speeds_.empty() &&
+  if (is_new && store_ != nullptr && !chosen.variant.published && has_plans(summary.collective) && speeds_.empty() &&
       !tracked.fault.has_value() && !store_outdated_) {
     store_->keep(summary.collective, summary.bytes, chosen.variant, chosen.measured);
   }

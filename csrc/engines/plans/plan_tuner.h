@@ -168,7 +168,7 @@ class PlanTuner {
   uint64_t timed_until_ns_ = 0;
   uint64_t rounds_ = 0;
   uint64_t time_us_ = 0;         // of the last agreement
-  bool store_outdated_ = false;  // the time of a choice has changed for good
+  bool store_outdated_ = false;  // a study has seen a change of the machine
 };
 
 }  // namespace theseus

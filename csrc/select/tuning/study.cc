@@ -185,7 +185,7 @@ void Study::settle(size_t winner) {
     if (entrant.standing != Standing::Removed) entrant.standing = Standing::Slower;
   }
   summary_.entrants[winner].standing = Standing::Chosen;
-  has_seen_change_ |= has_seen_delay_ && winner != choice_;
+  has_seen_change_ |= first_seconds_ > 0 && winner != choice_;
   choice_ = champion_ = summary_.running = warm_ = winner;
   summary_.settled = true;
   spent_ = 0;
@@ -536,11 +536,11 @@ void Study::conclude_watch(const Round& round, std::span<const float> agreed, st
   if (known == 0) known = seconds;
   if (seconds > 0 && watch_.has_changed(seconds, known)) {
     if (watch_.has_confirmed()) {
-      // A delay of some ranks may be a mere wait for a late one. It was more than that if another variant ever wins.
-      // The late rank itself may become faster, since its data has arrived meanwhile.
-      const bool is_delay = transfer < seconds && (transfer < known || is_unchanged(transfer, known));
-      has_seen_delay_ |= is_delay;
-      has_seen_change_ |= !is_delay;
+      if (first_seconds_ == 0) first_seconds_ = known;
+      // A late rank makes the others wait, and may become faster itself, since its data has arrived meanwhile. So the
+      // first time stays between those of the fastest and the slowest rank. settle() sees if another variant wins.
+      const double nearest = std::clamp(first_seconds_, transfer, std::max(transfer, median_of(slowest)));
+      has_seen_change_ |= !is_unchanged(nearest, first_seconds_);
     }
     known = seconds;
     explores_ = true;

@@ -87,7 +87,9 @@ class Study {
   bool is_idle() const { return settled() && round_.requests_left() == 0; }
   // It has settled, and has something to compare the winner with. Only then does elapse() count.
   bool is_watched() const { return settled() && summary_.entrants.size() > 1 && !(avoids_default_ && choice_ != 0); }
-  // The winner's time has changed for good at least once, so results no longer tell of the machine as the job found it.
+  // A watch has found a winner to take the time with which it won or was stored.
+  bool has_confirmed_time() const { return watch_.has_confirmed(); }
+  // Such a time has changed for good, and no late rank explains that. Results no longer tell of the machine as it was.
   bool has_seen_change() const { return has_seen_change_; }
   const StudySummary& summary() const { return summary_; }
 
@@ -139,13 +141,13 @@ class Study {
 
   Watch watch_;
   std::map<size_t, double> longest_;  // by entrant: the longest time of all ranks in its last round of trials
+  double first_seconds_ = 0;          // the choice's confirmed time before its first lasting change; 0: none yet
   size_t last_rival_ = 0;
   bool avoids_default_ = false;
   bool has_far_slower_nic_ = false;
   bool expects_large_gain_ = false;
   bool has_settled_ = false;
   bool has_seen_change_ = false;
-  bool has_seen_delay_ = false;  // a lasting change of only the longest times
 
   Round round_;
   Purpose purpose_ = Purpose::Race;

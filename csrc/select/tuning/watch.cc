@@ -25,6 +25,8 @@ constexpr int kMostPatience = 16;
 constexpr double kSteadyDelay = 1.3;
 constexpr double kLargeDelay = 4;
 
+double factor_between(double a, double b) { return std::max(a / b, b / a); }
+
 }  // namespace
 
 double delay_of_some_ranks(std::span<const double> longest, double known) {
@@ -33,7 +35,7 @@ double delay_of_some_ranks(std::span<const double> longest, double known) {
   return least > kLargeDelay * known && most < kSteadyDelay * least ? least : 0;
 }
 
-bool is_unchanged(double seconds, double known) { return std::max(seconds / known, known / seconds) < kSmallChange; }
+bool is_unchanged(double seconds, double known) { return factor_between(seconds, known) < kSmallChange; }
 
 void Watch::restart(size_t choice) {
   if (has_fired_) patience_ = choice == choice_ ? std::min(2 * patience_, kMostPatience) : 1;
@@ -62,7 +64,7 @@ void Watch::charge(double seconds) {
 
 bool Watch::has_changed(double seconds, double known) {
   const bool is_same = is_unchanged(seconds, known);
-  const bool is_large = std::max(seconds / known, known / seconds) >= kLargeChange;
+  const bool is_large = factor_between(seconds, known) >= kLargeChange;
   const int sign = seconds > known ? 1 : -1;
   has_confirmed_ |= is_same;
   if (is_same || sign * evidence_ < 0) evidence_ = 0;

@@ -267,7 +267,7 @@ TEST(Judge, StallsOfTheDefaultDoNotExcuseASlowerPlan) {
   }
 }
 
-TEST(Judge, StallsDoNotCountIfTheLongestTimesAreLowerInAll) {
+TEST(Judge, StallsDoNotCountIfTheOldPlanHasTheLowerLongestTimes) {
   const Judge::Side steady{{0.35, 0.35}, {0.35, 0.35}}, stalled{{0.35, 0.42}, {0.35, 0.42}};
   for (const double longest : {0.35, 1.0}) {
     Judge judge;

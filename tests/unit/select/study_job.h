@@ -69,6 +69,7 @@ class Job {
     return requests_ - before;
   }
   bool has_seen_change() const { return ranks_[0].has_seen_change(); }
+  bool has_confirmed_time() const { return ranks_[0].has_confirmed_time(); }
   bool is_judging() const { return ranks_[0].is_judging(); }
   int requests() const { return requests_; }
 

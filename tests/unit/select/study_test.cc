@@ -90,9 +90,27 @@ bool sees_change(const std::array<double, 3>& by_rank, const std::array<double, 
 TEST(Study, ADelayOfSomeRanksIsAChangeOfTheMachineOnlyIfAnotherVariantWins) {
   EXPECT_FALSE(sees_change({0.1, 1.1, 1.1}, {0.2, 1.2, 1.2}, "default"));  // the first rank is late
   EXPECT_FALSE(sees_change({0.07, 1.1, 1.1}, {0.14, 1.2, 1.2}, "default"));
+  EXPECT_FALSE(sees_change({0.07, 0.3, 0.3}, {0.14, 0.4, 0.4}, "default"));
   EXPECT_TRUE(sees_change({0.07, 0.07, 0.07}, {0.14, 0.14, 0.14}, "default"));
   EXPECT_TRUE(sees_change({0.1, 0.1, 1.1}, {0.2, 0.2, 0.2}, "other"));
   EXPECT_TRUE(sees_change({0.3, 1.3, 1.3}, {0.6, 1.6, 1.6}, "default"));
+}
+
+TEST(Study, ARankThatIsLateForAWhileLeavesNoChangeOfTheMachineButHidesNone) {
+  Job job({"other"});
+  const Times usual = by_label({{"default", 0.1}}, 0.2);
+  const Times late = [&](const Variant& variant, size_t rank) {
+    return usual(variant, rank) + (rank == 0 ? -0.03 : 1);
+  };
+  job.settle(usual);
+  EXPECT_EQ(job.requests_while_settled(usual, 20), 20);
+  for (const Times& times : {late, usual}) {
+    EXPECT_LT(job.requests_while_settled(times, 1000), 1000);
+    job.settle(times);
+    EXPECT_FALSE(job.has_seen_change());
+  }
+  EXPECT_LT(job.requests_while_settled(by_label({{"default", 0.3}}, 0.6), 1000), 1000);
+  EXPECT_TRUE(job.has_seen_change());
 }
 
 TEST(Study, AStoredChoiceIsWatchedForOneSlowRankToo) {
@@ -185,6 +203,7 @@ TEST(Study, AWrongStoredTimeIsNoChangeOfTheMachine) {
     if (job.summary().settled) job.requests_while_settled(by_label({{"default", 0.05}}), 200);
     EXPECT_FALSE(job.summary().settled);
     EXPECT_EQ(job.has_seen_change(), stored == 0.01);
+    EXPECT_EQ(job.has_confirmed_time(), stored == 0.01);
   }
 }
 
