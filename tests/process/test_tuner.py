@@ -145,7 +145,8 @@ def test_it_follows_a_lasting_change_that_nobody_announces(tmp_path: Path) -> No
         nics = f"127.0.{rank + 1}.1,127.0.{rank + 1}.2"
         return {**paced_hosts(rank), "THESEUS_HOST": f"changed{os.getpid()}-{rank}", "THESEUS_NICS": nics}
 
-    with Ranks("tuner_bodies.serve", 2, place, environment(log)) as ranks:
+    # Failover may avoid the slow rail before the tuner acts. The change then does not last, and "usual" rightly stays.
+    with Ranks("tuner_bodies.serve", 2, place, {**environment(log), "THESEUS_FAILOVER": "0"}) as ranks:
         log.append_plan(back_and_forth(2, rail=0).to_bytes(), name="usual", collective="AllReduce")
         log.append_plan(back_and_forth(8, rail=1).to_bytes(), name="tune/detour", collective="AllReduce")
         while "tune/detour" not in measured(found := settle(ranks)):
