@@ -55,11 +55,14 @@ def settle(world: Communicator, count: int, how: str = "plain", position: int = 
 
 
 def stay_settled(world: Communicator, count: int, requests: int) -> dict[str, Any]:
-    """Runs until that many requests in a row have begun no race."""
-    in_a_row = 0
-    while in_a_row < requests:
+    """Runs until that many requests in a row have begun no race, and more after each, as the watch gets more patient."""
+    races = in_a_row = 0
+    while in_a_row < requests * (1 + races):
         one_iteration(world, "plain", count, 0)
-        in_a_row = in_a_row + 1 if explain(world, count)["settled"] else 0
+        if explain(world, count)["settled"]:
+            in_a_row += 1
+        elif in_a_row > 0:
+            races, in_a_row = races + 1, 0
     return explain(world, count)
 
 
