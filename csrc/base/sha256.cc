@@ -6,6 +6,11 @@
 #include <cstdint>
 #include <tuple>
 
+#if defined(__x86_64__)
+#include <cpuid.h>
+#include <immintrin.h>
+#endif
+
 namespace theseus {
 namespace {
 
@@ -29,8 +34,8 @@ uint32_t big_endian_word(std::string_view bytes) {
   return byte(0) << 24U | byte(1) << 16U | byte(2) << 8U | byte(3);
 }
 
-// Every rank hashes the table of all ranks. Unrolled, the rounds keep their state in registers and move none of it.
-void compress(State& state, std::string_view block) {
+// Unrolled, the rounds keep their state in registers and move none of it.
+void compress_portably(State& state, std::string_view block) {
   std::array<uint32_t, 64> words{};
   for (size_t i = 0; i < 16; ++i) words[i] = big_endian_word({block.data() + (4 * i), 4});
   for (size_t i = 16; i < words.size(); ++i) {
@@ -51,6 +56,53 @@ void compress(State& state, std::string_view block) {
   for (size_t i = 0; i < state.size(); ++i) state[i] += work[i];
 }
 
+using Compress = void (*)(State& state, std::string_view block);
+
+#if defined(__x86_64__)
+
+__m128i four_words_at(const void* address) { return _mm_loadu_si128(static_cast<const __m128i*>(address)); }
+
+// The instructions hold the state in two halves, and run two rounds each.
+__attribute__((target("sha,sse4.1"))) void compress_by_instructions(State& state, std::string_view block) {
+  const auto [a, b, c, d, e, f, g, h] = state;
+  State halves{f, e, b, a, h, g, d, c};
+  const __m128i first_abef = four_words_at(halves.data());
+  const __m128i first_cdgh = four_words_at(&halves[4]);
+  const __m128i big_endian = _mm_set_epi8(12, 13, 14, 15, 8, 9, 10, 11, 4, 5, 6, 7, 0, 1, 2, 3);
+  __m128i abef = first_abef;
+  __m128i cdgh = first_cdgh;
+  __m128i words[16];
+#pragma GCC unroll 16
+  for (size_t i = 0; i < 16; ++i) {
+    if (i < 4) {
+      words[i] = _mm_shuffle_epi8(four_words_at(&block[16 * i]), big_endian);
+    } else {
+      const __m128i far = _mm_sha256msg1_epu32(words[i - 4], words[i - 3]);
+      words[i] = _mm_sha256msg2_epu32(_mm_add_epi32(far, _mm_alignr_epi8(words[i - 1], words[i - 2], 4)), words[i - 1]);
+    }
+    const __m128i input = _mm_add_epi32(words[i], four_words_at(&kRoundConstants[4 * i]));
+    cdgh = _mm_sha256rnds2_epu32(cdgh, abef, input);
+    abef = _mm_sha256rnds2_epu32(abef, cdgh, _mm_unpackhi_epi64(input, input));
+  }
+  _mm_storeu_si128(reinterpret_cast<__m128i*>(halves.data()), _mm_add_epi32(abef, first_abef));
+  _mm_storeu_si128(reinterpret_cast<__m128i*>(&halves[4]), _mm_add_epi32(cdgh, first_cdgh));
+  state = {halves[3], halves[2], halves[7], halves[6], halves[1], halves[0], halves[5], halves[4]};
+}
+
+// Not every supported compiler knows this feature in __builtin_cpu_supports.
+Compress fastest_compress() {
+  unsigned features = 0;
+  unsigned unused = 0;
+  const bool has_sha = __get_cpuid_count(7, 0, &unused, &features, &unused, &unused) != 0 && (features & bit_SHA) != 0;
+  return has_sha ? compress_by_instructions : compress_portably;
+}
+
+#else
+
+Compress fastest_compress() { return compress_portably; }
+
+#endif
+
 void append_big_endian(std::string& out, uint64_t value, unsigned bytes) {
   for (unsigned i = bytes; i > 0; --i) out.push_back(static_cast<char>(value >> (8 * (i - 1))));
 }
@@ -62,9 +114,7 @@ std::string padded_key(std::string_view key, unsigned char pad) {
   return block;
 }
 
-}  // namespace
-
-std::string sha256(std::string_view message) {
+std::string digest_by(Compress compress, std::string_view message) {
   State state = kInitialState;
   const size_t whole = message.size() - message.size() % kBlockBytes;
   for (size_t at = 0; at < whole; at += kBlockBytes) compress(state, message.substr(at));
@@ -77,6 +127,16 @@ std::string sha256(std::string_view message) {
   for (const uint32_t word : state) append_big_endian(digest, word, 4);
   return digest;
 }
+
+}  // namespace
+
+// Every rank hashes the table of all ranks when it joins, which takes much of its time without the CPU's instructions.
+std::string sha256(std::string_view message) {
+  static const Compress compress = fastest_compress();
+  return digest_by(compress, message);
+}
+
+std::string portable_sha256(std::string_view message) { return digest_by(compress_portably, message); }
 
 std::string hmac_sha256(std::string_view key, std::string_view message) {
   return sha256(padded_key(key, 0x5c) + sha256(padded_key(key, 0x36).append(message)));

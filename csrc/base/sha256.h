@@ -1,5 +1,5 @@
 // SHA-256 (FIPS 180-4) and HMAC (RFC 2104), for ids and for proofs of the join secret. Written here because the core
-// links to nothing but the standard library; it hashes a few short messages for each communicator.
+// links to nothing but the standard library.
 #pragma once
 
 #include <string>
@@ -9,6 +9,8 @@ namespace theseus {
 
 // Both return 32 bytes.
 std::string sha256(std::string_view message);
+// What sha256() does on a CPU without instructions for it.
+std::string portable_sha256(std::string_view message);
 std::string hmac_sha256(std::string_view key, std::string_view message);
 
 // Compares in a time that does not depend on where the two differ.

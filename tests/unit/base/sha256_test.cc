@@ -29,6 +29,15 @@ TEST(Sha256, KeysAndMessagesOfEveryLengthAroundABlockMatchPython) {
   EXPECT_EQ(hexadecimal(chain), "f1f036058ee41b75d68b784ff5c8f052373729e4ca8576f8d9882e72a2e2cd11");
 }
 
+TEST(Sha256, EveryCpuGivesTheSameDigests) {
+  std::string message;
+  while (message.size() < 1000) {
+    const std::string digest = portable_sha256(message);
+    ASSERT_EQ(hexadecimal(sha256(message)), hexadecimal(digest)) << message.size() << " bytes";
+    message.push_back(digest[0]);
+  }
+}
+
 TEST(Sha256, DigestsAreEqualOnlyInFull) {
   EXPECT_TRUE(digests_equal("abc", "abc"));
   for (const char* other : {"", "ab", "abd", "bbc", "abcd"}) EXPECT_FALSE(digests_equal("abc", other));
