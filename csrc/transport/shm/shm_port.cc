@@ -100,7 +100,7 @@ uint8_t ShmSendPort::trade(uint8_t slot) {
   return std::exchange(ring_[entry], slot);
 }
 
-void ShmSendPort::commit_place(size_t bytes, bool may_trade) {
+[[gnu::flatten]] void ShmSendPort::commit_place(size_t bytes, bool may_trade) {
   MessageLine& line = control_.lines[position_];
   if (bytes <= kCellBytes) {
     line.place = static_cast<uint8_t>(cell_);
@@ -196,7 +196,7 @@ ShmRecvPort::ShmRecvPort(Segment& segment, int channel, int src, int dst)
       slot_weight_(kLines / 2 / std::max(1u, segment.geometry().slots / 2)) {}
 
 // Wherever a line may point, it is inside.
-const uint8_t* ShmRecvPort::place_of(const MessageLine& line) {
+inline const uint8_t* ShmRecvPort::place_of(const MessageLine& line) {
   if (message_.bytes <= kInlineBytes) return line.payload;
   if (message_.bytes <= kCellBytes) return cells_ + std::min<uint32_t>(line.place, kCells - 1) * kCellBytes;
   slot_ = line.place;
@@ -214,23 +214,27 @@ const Message* ShmRecvPort::open(const MessageLine& line) {
   if (++behind_ > kLinesAhead) __builtin_prefetch(&control_.lines[(position_ + kLinesAhead) % kLines]);
   message_.signature_hash = line.signature;
   message_.kind = static_cast<MessageKind>(line.kind);
-  if (message_.kind == MessageKind::Copied) [[likely]] {
-    message_.bytes = std::min(line.bytes, slot_bytes_);
-    message_.data = place_of(line);
-  } else {
-    std::memcpy(&reference_, line.payload, sizeof reference_);
-    message_.bytes = reference_.bytes;
-    message_.data = nullptr;
-    if (reference_.allocation == kSegmentAllocation) {
-      message_.data = segment_.at(reference_.offset, reference_.bytes);
-    } else if (message_.kind == MessageKind::Referenced) {
-      message_.data = reference_.allocation == 0
-                          ? reinterpret_cast<const void*>(reference_.address)
-                          : SharedMemory::map_peer(reference_.allocation, reference_.offset, reference_.bytes);
-      if (message_.data == nullptr) message_.kind = MessageKind::Remote;  // could not be mapped: read it instead
-    }
-  }
   peeked_ = true;
+  if (message_.kind != MessageKind::Copied) [[unlikely]]
+    return open_reference(line);
+  message_.bytes = std::min(line.bytes, slot_bytes_);
+  message_.data = place_of(line);
+  return &message_;
+}
+
+// Out of line, so that a short message saves no registers for its calls.
+[[gnu::noinline]] const Message* ShmRecvPort::open_reference(const MessageLine& line) {
+  std::memcpy(&reference_, line.payload, sizeof reference_);
+  message_.bytes = reference_.bytes;
+  message_.data = nullptr;
+  if (reference_.allocation == kSegmentAllocation) {
+    message_.data = segment_.at(reference_.offset, reference_.bytes);
+  } else if (message_.kind == MessageKind::Referenced) {
+    message_.data = reference_.allocation == 0
+                        ? reinterpret_cast<const void*>(reference_.address)
+                        : SharedMemory::map_peer(reference_.allocation, reference_.offset, reference_.bytes);
+    if (message_.data == nullptr) message_.kind = MessageKind::Remote;  // could not be mapped: read it instead
+  }
   return withdrawn() ? nullptr : &message_;
 }
 

@@ -177,6 +177,7 @@ class ShmRecvPort final : public RecvPort {
            sender_.withdrawn.load() != 0;
   }
   const Message* open(const MessageLine& line);
+  const Message* open_reference(const MessageLine& line);
   const uint8_t* place_of(const MessageLine& line);
   void trade();
   void publish() {
