@@ -1,6 +1,7 @@
 #include "base/sha256.h"
 
 #include <array>
+#include <atomic>
 #include <bit>
 #include <cstddef>
 #include <cstdint>
@@ -130,9 +131,10 @@ std::string digest_by(Compress compress, std::string_view message) {
 
 }  // namespace
 
-// Every rank hashes the table of all ranks when it joins, which takes much of its time without the CPU's instructions.
+// Every rank hashes the table of all ranks when it joins, so the speed matters.
 std::string sha256(std::string_view message) {
-  static const Compress compress = fastest_compress();
+  static constinit std::atomic<Compress> compress{nullptr};  // has no guard that a forked child could inherit locked
+  if (compress == nullptr) compress = fastest_compress();
   return digest_by(compress, message);
 }
 

@@ -7,7 +7,7 @@
 
 namespace theseus {
 
-// Both return 32 bytes.
+// These return 32 bytes.
 std::string sha256(std::string_view message);
 // What sha256() does on a CPU without instructions for it.
 std::string portable_sha256(std::string_view message);
