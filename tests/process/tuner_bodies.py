@@ -55,7 +55,7 @@ def settle(world: Communicator, count: int, how: str = "plain", position: int = 
 
 
 def stay_settled(world: Communicator, count: int, requests: int) -> dict[str, Any]:
-    """Runs until that many requests in a row have begun no race, and more after each, as the watch gets more patient."""
+    """Runs until that many requests in a row have begun no race, and more after each, as the watch is patient."""
     races = in_a_row = 0
     while in_a_row < requests * (1 + races):
         one_iteration(world, "plain", count, 0)
