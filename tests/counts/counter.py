@@ -62,6 +62,8 @@ _RACING = {
     *("read", "write", "recvfrom", "recvmsg", "accept4"),  # waking a thread, and taking what has arrived
     *("brk", "mmap", "munmap", "mprotect", "madvise"),  # growing and trimming the heaps
 }
+# A frame without a payload ends a session, and a rank sends it only if its peer's has not come first.
+_EMPTY_FRAME = re.compile(r"SYSCALL\S+ sys_sendto \( \d+, \w+, 8,")
 
 
 def lacking() -> str:
@@ -143,6 +145,8 @@ class Rig:
 
 
 def _system_calls(log: str, path: HotPath) -> list[str]:
+    if path.is_creation:
+        log = _EMPTY_FRAME.sub("", log)
     return [
         EACH_SYSTEM_CALL + name
         for thread, name in _SYSTEM_CALL.findall(log)
