@@ -79,15 +79,25 @@ def test_the_first_failure_ends_all_ranks() -> None:
     assert not any(alive(pid) for pid in pids)
 
 
-def test_a_killed_rank_is_named_with_its_signal() -> None:
+def test_a_killed_rank_is_named_with_its_signal(tmp_path) -> None:
     """SIGKILL leaves no last words: the signal is the reason, also when survivors fail because of it."""
-    script = (
-        "import os, signal, sys, time; from theseus_py.spawn import report\n"
-        "os.kill(os.getpid(), signal.SIGKILL) if os.environ['RANK'] == '2' else None\n"
-        "time.sleep(0.2); report('error', message='rank 2 has gone'); sys.exit(1)"
-    )
+    script = """
+import contextlib, os, signal, sys, time
+from theseus_py.spawn import report
+link = sys.argv[1]
+if os.environ["RANK"] == "2":
+    os.symlink(f"/proc/{os.getpid()}/status", link)
+    os.kill(os.getpid(), signal.SIGKILL)
+while not os.path.islink(link):
+    time.sleep(0.01)
+with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+    while "(zombie)" not in open(link).read():
+        time.sleep(0.01)
+report("error", message="rank 2 has gone")
+sys.exit(1)
+"""
     with pytest.raises(RankFailed, match=r"rank 2 failed: killed by signal 9 \(SIGKILL\)"):
-        spawn([*PYTHON, script], Layout(3), timeout=60)
+        spawn([*PYTHON, script, str(tmp_path / "status")], Layout(3), timeout=60)
 
 
 def test_a_reported_error_is_the_reason() -> None:
