@@ -62,7 +62,7 @@ _RACING = {
     *("read", "write", "recvfrom", "recvmsg", "accept4"),  # waking a thread, and taking what has arrived
     *("brk", "mmap", "munmap", "mprotect", "madvise"),  # growing and trimming the heaps
 }
-# A frame without a payload ends a session, and a rank sends it only if its peer's has not come first.
+# Frames without a payload. One of them ends a session, and a rank sends it only if its peer's has not come first.
 _EMPTY_FRAME = re.compile(r"SYSCALL\S+ sys_sendto \( \d+, \w+, 8,")
 
 
