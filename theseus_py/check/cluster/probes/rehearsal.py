@@ -109,8 +109,9 @@ def _row(healthy: float, slowdown: float, floor: float, named: float | None) -> 
     note = "" if named else "the agents have not named the NIC; if they cannot run, a job under `theseus run` says why"
     if slowdown >= _HEALED_OVER_FLOOR * floor:
         note = "the traffic has not left the NIC"
-    allowed, unhealed = (format_duration(factor * _CALL_SECONDS) for factor in (floor, 1 / FRACTION))
-    against = f"the NICs allow about {allowed}, and {unhealed} without healing"
+    # From three hosts on, a plan can be faster than this floor, since it can also give the slow host less to send.
+    spread, unhealed = (format_duration(factor * _CALL_SECONDS) for factor in (floor, 1 / FRACTION))
+    against = f"about {spread} if the host's other NICs take the load, and {unhealed} without healing"
     values = {"healthy_seconds": healthy, "slowdown": slowdown, "floor": floor, "found_after": named}
     return Row(
         "healing", "AllReduce with a NIC paced to a tenth", BAD if note else GOOD, measured, against, note, values
