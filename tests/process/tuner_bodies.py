@@ -44,13 +44,22 @@ def explain(world: Communicator, count: int) -> dict[str, Any]:
 
 
 def settle(world: Communicator, count: int, how: str = "plain", position: int = 0) -> dict[str, Any]:
-    """Runs until the log is installed up to `position`, and no trial is left."""
+    """Runs until the log is installed up to `position`, each collective has settled, and AllReduce has no trial left.
+
+    Each change of the machine's load begins new races, so the three need not ever be settled at the same time.
+    """
+
+    def is_racing(collective: str) -> bool:
+        return world.explain(collective, count, "int32").settled is False
+
+    others = ["AllGather", "Broadcast"]
     for number in range(10**6):
         installed = world.context_state()["installed"]
         one_iteration(world, how, count, number)
-        states = [world.explain(name, count, "int32").settled for name in ("AllReduce", "AllGather", "Broadcast")]
-        if installed >= position and False not in states:
-            break
+        if installed >= position:
+            others = list(filter(is_racing, others))
+            if not others and not is_racing("AllReduce"):
+                break
     return explain(world, count)
 
 
