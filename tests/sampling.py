@@ -4,7 +4,7 @@
 - `slow`: CI's stage `slow`. Use it for a test of several CPU seconds, where quicker tests cover the feature.
 - `realtime`: CI's stage `scenarios`, with nothing beside it. Use it if the outcome depends on real rates or timers.
 - `nvidia`: CI's stages `nccl` and `training`, which install NVIDIA's NCCL and PyTorch's CUDA build.
-- `exhaustive`: only `.ci/run all`.
+- `exhaustive`: only `.ci/run all`. Use it for a test that is too long for the default stages.
 - `sample(n)` keeps n cases of a parametrized test, chosen to cover as many parameter values as possible. Half of them
   become `slow`, and the cases outside the sample `exhaustive`. The choice depends on the parameters alone.
 
@@ -35,10 +35,13 @@ MARKED = {
         "unit/engines/*::Ranks/DeviceMatrixOfHosts.*/[!0]",
         # Compiles a kernel for every type and operation. GpuCollectives and GpuLoadedPlans run a sample of them.
         "emu/*::GpuMatrix.*",
+        # Compiles for minutes while the cache of kernels is empty. GiveThemAsStraightCode and GpuBits stay.
+        "*::GeneratedKernels.GiveTheHostsBits",
+        "unit/compiler/*::Topologies/EveryOption.*/Topology[67]",
     ),
     "slow": (
-        "*::GeneratedKernels.Give*",
-        "unit/compiler/*::Topologies/EveryOption.*/Topology[356789]",
+        "*::GeneratedKernels.GiveThemAsStraightCode",
+        "unit/compiler/*::Topologies/EveryOption.*/Topology[3589]",
         "unit/compiler/*::Topologies/EveryOption.*/Topology10",
         "unit/engines/*::Ranks/DeviceMatrix.*/2",
         "emu/*::GpuBits.*",

@@ -136,7 +136,7 @@ def test_a_check_that_fails_or_hangs(checked: Machine, kernels: str, limit: str,
     assert checked.said_only(ON_NCCL, "failed", words) and checked.touched() == {"context"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("passed")
 def test_a_check_of_one_gpu_does_not_cover_two(machine: Machine) -> None:
     assert machine.run(*THESEUS, "check", FAKE_GPUS="1").returncode == 0
@@ -209,6 +209,7 @@ def test_cuda_means_our_kernels(machine: Machine) -> None:
     assert machine.job("mixed_libraries", {"THESEUS_DEVICE": "cuda"})["on_nccl"] == 0 and machine.said == ""
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("way", ["theseus run", "import"])
 def test_an_unchanged_torch_job(checked: Machine, folder: Path, python: str, way: str) -> None:
     """Once on both libraries, and once unchecked."""

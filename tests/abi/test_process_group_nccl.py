@@ -32,8 +32,8 @@ DROPPED = ("THESEUS_", "NCCL_", "TORCH_", "PYTHON")
 # Importing PyTorch takes seconds, on a busy machine many.
 WAIT_LIMIT = 200.0
 
-# The sample is what CI runs: each test that runs our kernels, under both names.
-pytestmark = [pytest.mark.timeout(280), pytest.mark.sample(2)]
+# CI runs one case of each test that runs our kernels. In its PyTorch, both names stand for the same backend.
+pytestmark = [pytest.mark.timeout(280), pytest.mark.sample(1)]
 
 
 @pytest.fixture(scope="session")
@@ -239,7 +239,7 @@ def test_the_watchdog_frees_a_waiting_call(run: Runner, interruptible: dict[str,
 
 
 @only_on("cuda")
-@pytest.mark.sample(4)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("who", ["caller", "watchdog"])
 def test_abort_ends_a_kernel(run: Runner, who: str) -> None:
     """A kernel that waits for a rank that does not come leaves. 2: PyTorch aborts, and lets the process live."""

@@ -75,6 +75,7 @@ def right_on_nccl(ranks, **order):
     return reports[0]["on_nccl"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("defect", DEFECTS)
 def test_a_defect_is_banned_under_tune(checked, defects, defect):

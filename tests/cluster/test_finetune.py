@@ -35,7 +35,7 @@ def test_the_script_has_no_word_about_us():
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_job_heals_and_its_losses_are_those_of_gloo(tmp_path, monkeypatch):
     monkeypatch.delenv("THESEUS_AGENT")
     save_tiny_model(tmp_path / "model")

@@ -11,7 +11,7 @@ EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "10_generate.py"
 QUESTIONS = ("Why?", "And then?")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_answers_are_those_of_one_process(tmp_path):
     transformers = save_byte_tokenizer(tmp_path, chat_template="{{ messages[0].content }}")
     shape = {"vocab_size": 256, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2}

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 from cluster.marking import lacking
+from process.processes import WAIT_LIMIT
 
 from benchmarks.leveller.deployment import Deployment
 from benchmarks.leveller.leveller_mixes import Drawn, TrainingJob
@@ -96,7 +97,7 @@ class Output:
 
 def until(true: Callable[[], Any], what: str) -> Any:
     """Waits for something to become true, and returns it."""
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + WAIT_LIMIT
     while not (found := true()):
         assert time.monotonic() < deadline, what
         time.sleep(0.02)
@@ -298,7 +299,7 @@ def test_jobs_over_rdma_get_the_classes_of_the_site(bed: Testbed, tmp_path: Path
     assert plain.file.read_text().count("THESEUS_IB_CLASSES") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_unchanged_job_needs_no_name_log_or_option(tmp_path: Path) -> None:
     """`theseus run` draws another name on each host, and the program prints nothing."""
     with Testbed(2, 1, "1gbit", priorities=True) as bed, Deployment(bed, tmp_path) as deployed:
@@ -310,7 +311,7 @@ def test_an_unchanged_job_needs_no_name_log_or_option(tmp_path: Path) -> None:
         assert len(deployed.status()["jobs"]) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_job_reconnects_with_the_highest_mark_only_beside_leveller(tmp_path):
     """An outage makes the ranks and Theseus's agents replace their connections."""
     with Testbed(2, 1, "1gbit", priorities=True) as bed:

@@ -179,6 +179,7 @@ def test_the_scripts_of_the_example_have_no_word_about_us():
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 def test_a_trainer_heals_after_its_server_has_died_returned_and_left(tmp_path, monkeypatch):
     monkeypatch.delenv("THESEUS_AGENT")

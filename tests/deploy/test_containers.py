@@ -50,7 +50,7 @@ def test_the_manifests_follow_the_schemas_of_kubernetes(version):
         schemas.validate({**RESOURCES[0], "spec": {"clusterIp": "None"}}, version, strict=True)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_leveller_counts_the_iterations_of_the_training_job(nodes):
     job = resource("Job", "train")
     nodes.alias(0, f"train-0.{job['template']['spec']['subdomain']}")
@@ -84,7 +84,7 @@ def test_hadolint_accepts_the_dockerfile():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_command_of_the_image_trains(nodes):
     command = json.loads(re.search(r"^CMD (.*)", (RECIPES / "Dockerfile").read_text(), re.MULTILINE)[1])
     shutil.copy(RECIPES / "train.py", nodes.folder)

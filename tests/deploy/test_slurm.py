@@ -81,7 +81,7 @@ def slurm(nodes):
     return Slurm(nodes)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_state_of_a_job_is_its_scripts(slurm):
     job = slurm.submit(RECIPES / "train.py", "--steps", "60")
     assert slurm.final_state(job) == "COMPLETED", slurm.output(job)
@@ -93,7 +93,7 @@ def test_the_state_of_a_job_is_its_scripts(slurm):
     assert slurm.final_state(job) == "FAILED", slurm.output(job)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_requeued_job_serves_metrics_and_keeps_the_output_and_report_of_its_first_run(slurm):
     nodes = slurm.nodes
     job = slurm.submit(RECIPES / "train.py", "--steps", "100000")
@@ -154,6 +154,7 @@ def checked(slurm):
     return status, started.output(), json.loads((nodes.folder / "theseus-check.json").read_text())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.realtime
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("virtual_hosts")

@@ -212,7 +212,7 @@ def test_all_die_at_once_and_one_journal_is_torn(cluster: Callable[[int], Cluste
     job.agree(job.hosts, 12)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_more_than_five_hosts_follow(cluster: Callable[[int], Cluster]) -> None:
     """Five vote; the others get everything, and can append."""
     job = cluster(7)

@@ -63,7 +63,7 @@ def test_by_default_no_call_waits_for_another_stream(tmp_path: Path) -> None:
     run_body("calls_pass_another_held_stream", **machine.environment(tmp_path), THESEUS_DEVICE="cuda")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_program_that_ends_first_leaves_no_compiler_behind(tmp_path: Path) -> None:
     """The kernel that is being made in the background is finished, and the compiler's folder taken away."""
     settings = {**EMULATED, "THESEUS_KERNEL_CACHE": "off"}  # only the emulator's compiler has a folder

@@ -97,6 +97,7 @@ def test_the_next_job_begins_with_the_stored_choice(tmp_path: Path) -> None:
         assert {name.partition("+")[0] for name in measured(settle(ranks))} == {"direct"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.realtime
 def test_times_from_beside_a_late_rank_do_not_replace_the_stored_ones(tmp_path: Path) -> None:
     file = tmp_path / "tuning"

@@ -32,6 +32,7 @@ def culprits(cluster):
     return [(each["kind"], [rank["rank"] for rank in each["ranks"]]) for each in findings(cluster) if each["ranks"]]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.realtime
 @pytest.mark.parametrize("beside_the_sites_profiler", [True, False])
 def test_diagnose_names_the_cause_under_stock_nccl(cluster, tmp_path, beside_the_sites_profiler):

@@ -35,7 +35,7 @@ CASES = {
 TOO_EARLY = r"before the previous operation returned ncclSuccess|root should be in the 0\.\.0 range"
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("stack", ["nccl over Theseus", "nccl2 over Theseus", "nccl alone", "nccl2 alone"])
 @pytest.mark.parametrize("case", CASES)
 def test_case(newest, python, stubs, case, stack, tmp_path, request):

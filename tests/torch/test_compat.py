@@ -53,6 +53,7 @@ del c10d._set_pg_timeout, dist.ProcessGroup._get_sequence_number_for_group
 OTHER_CONFIG = "c10d.BackendConfig.device_backend_map = property(lambda _: None, lambda *_: None)"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("change", "backend", "expected"),
     [

@@ -34,6 +34,7 @@ def test_drawn_life_cycles_agree_with_gloo():
     assert ", 0 with a restart" not in compare_life_cycles(sized(500, 12))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.sized
 @pytest.mark.realtime
 @pytest.mark.timeout(1800)

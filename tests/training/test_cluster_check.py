@@ -31,7 +31,7 @@ def verdicts(job):
 @pytest.mark.realtime
 @pytest.mark.timeout(1500)
 @pytest.mark.parametrize("verbs", [True, False], ids=["verbs", "tcp"])
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive
 def test_all_parts_pass_and_the_next_job_finds_their_verdicts(verbs):
     with Training(rate="200mbit", verbs=verbs) as job:
         steady = [*on_own_core("PET_NODE_RANK"), *with_its_library(), "env", *map("=".join, STEADY_COPIES.items())]

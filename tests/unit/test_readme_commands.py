@@ -50,8 +50,12 @@ def commands(page: Path) -> list[str]:
 
 
 TUTORIAL = ROOT / "docs" / "tutorial.md"  # its commands depend on each other
+# Each takes up to 40 CPU seconds, mostly for imports. The default stages of CI train with DDP and with Trainer.
+EXHAUSTIVE = re.compile(r"\b(plain|accelerated|lit|zero|07_hermod_priorities)\.py$")
 CASES = [
-    pytest.param(page, command, id=f"{page.name}: {command}")
+    pytest.param(
+        page, command, id=f"{page.name}: {command}", marks=pytest.mark.exhaustive if EXHAUSTIVE.search(command) else ()
+    )
     for page in PAGES
     if page != TUTORIAL
     for command in commands(page)
@@ -115,6 +119,7 @@ def shows(output, expected):
     return all(re.search(f"^{pattern}$", output, re.MULTILINE) for pattern in patterns)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.realtime
 def test_the_tutorial_shows_what_it_says(tmp_path, shell):
     pytest.importorskip("torch", reason="torch is missing: pip install torch")

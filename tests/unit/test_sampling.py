@@ -37,7 +37,7 @@ def test_only_the_sample_leaves_tests_out(sample, markers, cases):
     assert collected(sample, "-m", markers, "tests/device/test_flags.py").count("test_are_needed[") == cases
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_rest_has_the_tests_that_the_sample_runs_at_a_smaller_size():
     files = [
         str(file.relative_to(TESTS.parent))
@@ -47,7 +47,7 @@ def test_the_rest_has_the_tests_that_the_sample_runs_at_a_smaller_size():
     assert set(re.findall(r"^(tests/.*?)::", collected("rest", *files), re.MULTILINE)) == set(files)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_every_pattern_marks_a_test():
     output = collected("")
     if "::not_built" in output:

@@ -74,6 +74,7 @@ def test_every_partial_sum_of_the_inputs_is_a_bfloat16(ranks: int) -> None:
     assert blocks.any(axis=1).all(), "a rank whose input is lost would go unnoticed"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("layout", "said"), [(Layout(3, 2, 2), "3 ranks on 2 hosts"), (Layout(2), "2 ranks on 1 host")]
 )
@@ -103,6 +104,7 @@ def test_a_missing_rank_is_named() -> None:
     assert status == 1 and "could not meet" in said and "ranks [1] did not" in said, said
 
 
+@pytest.mark.exhaustive
 @pytest.mark.realtime
 def test_a_rail_that_carries_next_to_nothing_fails_the_check(tmp_path: Path) -> None:
     """With failover, the other rail would carry its messages."""
@@ -121,6 +123,7 @@ def test_a_rail_that_carries_next_to_nothing_fails_the_check(tmp_path: Path) -> 
     assert [row["part"] for row in result()["parts"] if row["verdict"] == "failed"] == ["host memory"], lines
 
 
+@pytest.mark.sample(1)
 @pytest.mark.realtime
 @pytest.mark.parametrize(
     ("deed", "said"), [("time.sleep(600)", "killed after 5 s"), ("os.kill(os.getpid(), signal.SIGSEGV)", "SIGSEGV")]
@@ -169,13 +172,14 @@ def test_a_wrong_bfloat16_on_a_gpu_fails_the_check(tmp_path: Path) -> None:
 
 
 @needs_gpus
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_fault_of_the_job_in_a_settings_file_does_not_fail_the_gpus(tmp_path: Path) -> None:
     (tmp_path / ".nccl.conf").write_text("THESEUS_INIT_TIMEOUT=0.001\n")
     [(status, said)] = check([{**gpu_machine.environment(tmp_path), "HOME": str(tmp_path)}])
     assert status == 0 and "Passed" in said, said
 
 
+@pytest.mark.exhaustive
 @needs_gpus
 @pytest.mark.realtime
 def test_a_slow_gpu_is_named_and_the_other_host_goes_on(tmp_path: Path) -> None:
@@ -189,6 +193,7 @@ def test_a_slow_gpu_is_named_and_the_other_host_goes_on(tmp_path: Path) -> None:
     assert status == 1 and "of its peers' rate" in said and "among 1 rank on 1 host" in said, said
 
 
+@pytest.mark.exhaustive
 @needs_gpus
 @pytest.mark.realtime
 def test_a_broken_gpu_is_named_and_its_peers_are_still_measured(tmp_path: Path) -> None:
@@ -205,7 +210,7 @@ def test_a_broken_gpu_is_named_and_its_peers_are_still_measured(tmp_path: Path) 
 
 
 @needs_gpus
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_without_nvrtc_the_copies_are_measured_and_no_host_is_excluded(tmp_path: Path) -> None:
     variables = {"FAKE_GPUS": "1", "THESEUS_NVRTC": "/missing"}
     [(status, said)] = check([gpu_machine.environment(tmp_path) | variables], "--output", "theseus-check.html")

@@ -151,7 +151,7 @@ def test_the_demo_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("parts")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_failing_rank_is_named(tmp_path: Path) -> None:
     """An interface that no rank has ends the demo with the rank and the reason, not with a traceback."""
     done = demo(tmp_path / "out", GLOO_SOCKET_IFNAME="nosuch0")

@@ -32,6 +32,7 @@ def test_unknown_name_is_an_attribute_error() -> None:
         theseus_py.no_such_name  # noqa: B018
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "order",
     [
