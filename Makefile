@@ -129,7 +129,7 @@ test-cuda: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## PyTorch's ProcessGrou
 test-seeds: $(VENV)/.dev tests-build  ## GPU tests on the strict emulator under random delays (SEEDS=1-200)
 	@$(BUILD)/tests/test_emu --seeds=$(SEEDS) --gtest_filter='$(SEEDED_TESTS)' --gtest_brief=1 --gtest_break_on_failure
 
-test-nccl: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## a sample of test-cuda: PyTorch's backends nccl and nccl2, and CuPy, on our library
+test-nccl: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## a sample of test-cuda: PyTorch's backend nccl, and CuPy, on our library
 	@$(SAMPLED) $(ON_CUDA) $(PYTEST) -m nvidia tests/abi $(PYTEST_ARGS)
 
 real-nccl: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## install NVIDIA's NCCL and PyTorch's CUDA build for the emulated GPUs

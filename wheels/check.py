@@ -125,6 +125,7 @@ def check_cluster(folder: Path) -> None:
     """`theseus check` passes on emulated GPUs, and the next job finds its verdicts. The checkout has the emulator."""
     command = install(folder, FINETUNE_PYTHON).with_name("theseus")
     test = ["make", "-C", str(ROOT), "test-training", "NVIDIA_TESTS=tests/training/test_cluster_check.py"]
+    test += ["ALL=1", "PYTEST_ARGS=-k verbs"]
     if subprocess.run(test, env={**os.environ, "THESEUS_TEST_COMMAND": str(command)}, check=False).returncode != 0:
         sys.exit(f"the cluster check has failed with {command}")
 

@@ -32,7 +32,7 @@ DROPPED = ("THESEUS_", "NCCL_", "TORCH_", "PYTHON")
 # Importing PyTorch takes seconds, on a busy machine many.
 WAIT_LIMIT = 200.0
 
-# CI runs one case of each test that runs our kernels. In its PyTorch, both names stand for the same backend.
+# The sample is what CI runs: each test that runs our kernels, mostly under one name, since both mean the same there.
 pytestmark = [pytest.mark.timeout(280), pytest.mark.sample(1)]
 
 
@@ -188,7 +188,7 @@ def interruptible(python: str, backend: str) -> dict[str, str]:
     return {"TORCH_NCCL_USE_COMM_NONBLOCKING": "1"} if is_nccl2(backend) else {}
 
 
-@pytest.mark.parametrize("mode", ["eager", "lazy"])
+@pytest.mark.parametrize("mode", ["lazy", "eager"])
 @pytest.mark.parametrize("ranks", [2, pytest.param(4, marks=pytest.mark.exhaustive)])
 def test_every_collective(run: Runner, ranks: int, mode: str) -> None:
     """All that c10d has, with every type and operator of its own, gives what the CPU says, without a CUDA kernel."""

@@ -31,9 +31,9 @@ PLANTED = [
 # The calls that meet each.
 DEFECTS = {
     "wrong type": {},
+    "flipped bit": {},
     "lost factor": {"factor": 3},
     "lost tail": {"count": COUNT - 1},
-    "flipped bit": {},
     "stale line": {},
 }
 

@@ -55,7 +55,7 @@ def _can_reset_connections() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", seeds(os.environ.get("THESEUS_TEST_SEEDS", "1-60")))
 def test_a_job_lives_while_a_path_does(seed: int, tmp_path: Path) -> None:
     plan = draw_plan(seed)

@@ -78,7 +78,7 @@ def test_an_outside_solver_is_followed_until_the_job_ends(job: Job, tmp_path: Pa
             command.kill()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_rank_attaches_our_synthesiser(job: Job, tmp_path: Path) -> None:  # noqa: F811
     cluster = tmp_path / "cluster.toml"
     cluster.write_text('version = 1\n[[hosts]]\ncount = 2\nranks = 1\nnics = 1\nnic_speed = "1gbit"\n')

@@ -8,7 +8,7 @@ from real_nccl.jobs import ALONE, run
 
 @pytest.mark.timeout(600)
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("batch", [1, 3, 0, 2])
+@pytest.mark.parametrize("batch", [3, 1, 0, 2])
 def test_drawn_programs_agree_with_the_newest_nccl(newest, batch):
     assert compare(newest, batch) == []
 

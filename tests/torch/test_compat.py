@@ -57,11 +57,11 @@ OTHER_CONFIG = "c10d.BackendConfig.device_backend_map = property(lambda _: None,
 @pytest.mark.parametrize(
     ("change", "backend", "expected"),
     [
-        (OTHER_HELPER, "theseus", "theseus\n"),
         (OTHER_HELPER, "gloo", "theseus\n"),
+        (OTHER_HELPER, "theseus", "theseus\n"),
         (OTHER_CONFIG, "gloo", "Theseus cannot read a group's backends in torch"),
     ],
-    ids=["named", "replacing", "sentence"],
+    ids=["replacing", "named", "sentence"],
 )
 @pytest.mark.slow
 def test_a_torch_that_has_changed(change, backend, expected, tmp_path):

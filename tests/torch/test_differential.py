@@ -35,11 +35,10 @@ def test_drawn_life_cycles_agree_with_gloo():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.sized
 @pytest.mark.realtime
 @pytest.mark.timeout(1800)
 def test_a_job_heals_at_the_end_of_a_drawn_life_cycle():
-    compare_life_cycles(sized(8, 1), "--agents")
+    compare_life_cycles(8, "--agents")
 
 
 @pytest.fixture

@@ -161,7 +161,8 @@ with patch.object(_core, "suspend", wraps=_core.suspend) as suspend:
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layer", "reason"), [(0, "no call has a tag"), (1, "an optimizer steps inside torch.compile")]
 )

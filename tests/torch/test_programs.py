@@ -63,7 +63,7 @@ print(dist.group.WORLD.name(), foreign, "theseus_py._core" in sys.modules)
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("debug", ["OFF", "DETAIL"])
+@pytest.mark.parametrize("debug", ["DETAIL", "OFF"])
 @pytest.mark.slow
 def test_a_replaced_gloo_keeps_its_name_and_is_announced_once(run_ranks, debug):
     program = """

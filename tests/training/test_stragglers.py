@@ -16,7 +16,6 @@ def nodes_of_graph(launcher, hosts):
     return sum(int(line.split()[1]) for _, line in job.lines if line.startswith("nodes "))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 def test_stamps_add_nodes_to_a_graph_inside_a_host_only_on_request():
     forced = nodes_of_graph(["env", "THESEUS_PROFILER_KERNELS=on", *STACKS["watch"]], 1)

@@ -50,7 +50,7 @@ def commands(page: Path) -> list[str]:
 
 
 TUTORIAL = ROOT / "docs" / "tutorial.md"  # its commands depend on each other
-# Each takes up to 40 CPU seconds, mostly for imports. The default stages of CI train with DDP and with Trainer.
+# Each process of these jobs imports PyTorch, which takes seconds. The default stages train with DDP and with Trainer.
 EXHAUSTIVE = re.compile(r"\b(plain|accelerated|lit|zero|07_hermod_priorities)\.py$")
 CASES = [
     pytest.param(

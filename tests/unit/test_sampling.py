@@ -47,7 +47,7 @@ def test_the_rest_has_the_tests_that_the_sample_runs_at_a_smaller_size():
     assert set(re.findall(r"^(tests/.*?)::", collected("rest", *files), re.MULTILINE)) == set(files)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_every_pattern_marks_a_test():
     output = collected("")
     if "::not_built" in output:
