@@ -41,6 +41,8 @@ ALL ?=
 SLOW ?=
 PYTEST_ARGS ?=
 MYPY_ARGS ?=
+# Shared by all checkouts, because mypy needs minutes to read PyTorch and transformers.
+MYPY_CACHE = $${XDG_CACHE_HOME:-$$HOME/.cache}/theseus/mypy
 # A folder for the reports of pytest and GoogleTest, which CI checks for skipped tests.
 REPORTS ?=
 # The tests start hundreds of Python processes, so bytecode is cached even if the environment disables that.
@@ -191,7 +193,7 @@ lint: $(VENV)/.dev  ## check style, types, layers and complexity
 	check "clang-format"  $(BIN)/clang-format --dry-run -Werror $$files /dev/null; \
 	check "lizard"        $(BIN)/lizard -l cpp -l python -w -m -C 25 -L 80 -a 10 csrc wheels $(wildcard $(PACKAGES)); \
 	if [ -d theseus_py ]; then \
-	  check "mypy"          $(BIN)/mypy $(MYPY_ARGS); \
+	  check "mypy"          $(BIN)/mypy --cache-dir "$(MYPY_CACHE)" $(MYPY_ARGS); \
 	  check "import-linter" $(BIN)/lint-imports --no-cache; \
 	fi; \
 	exit $$status
