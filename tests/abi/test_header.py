@@ -75,7 +75,7 @@ def test_with_the_toolkit(language: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("nvcc") is None, reason="nvcc is missing: install the CUDA toolkit")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_programs_with_kernels_on_the_device_api_compile(tmp_path: Path) -> None:
     """As nccl-tests does, which holds such kernels whenever NCCL's version is 2.28 or later."""
     source = Path(__file__).with_name("device_api.cu")

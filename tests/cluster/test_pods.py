@@ -24,7 +24,7 @@ import pytest
         "netlink_is_refused",
         "proc_is_hidden",
         "agents_meet_by_the_rails_of_their_ranks",
-        pytest.param("gloo_habits", marks=pytest.mark.slow),
+        pytest.param("gloo_habits", marks=pytest.mark.exhaustive),
     ],
 )
 def test_case(case: str, tmp_path: Path) -> None:

@@ -74,7 +74,7 @@ def test_a_torch_that_has_changed(change, backend, expected, tmp_path):
     assert done.stdout.count("\n") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_gloo_is_replaced_in_a_torch_that_loads_no_extensions(tmp_path):
     program = PROGRAM.format(change="", backend="gloo").replace("import theseus_py.torch\n", "")
     environment = {**os.environ, "TORCH_DEVICE_BACKEND_AUTOLOAD": "0", "THESEUS_REPLACE_GLOO": "1"}

@@ -41,7 +41,7 @@ def check(ranks, expected):
     assert train(ranks, expected, "--replace-gloo") == (values, [])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_roles_and_losses():
     expected = {
         "moe": "has a known role; name them with hermod.bind",

@@ -62,9 +62,8 @@ print(dist.group.WORLD.name(), foreign, "theseus_py._core" in sys.modules)
     assert run_ranks(program, 1, fresh=True) == [(0, "gloo [] False", "")]
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("debug", ["DETAIL", "OFF"])
-@pytest.mark.slow
+@pytest.mark.parametrize("debug", ["OFF", "DETAIL"])
+@pytest.mark.exhaustive
 def test_a_replaced_gloo_keeps_its_name_and_is_announced_once(run_ranks, debug):
     program = """
 join(None)

@@ -50,8 +50,8 @@ def commands(page: Path) -> list[str]:
 
 
 TUTORIAL = ROOT / "docs" / "tutorial.md"  # its commands depend on each other
-# Each process of these jobs imports PyTorch, which takes seconds. The default stages train with DDP and with Trainer.
-EXHAUSTIVE = re.compile(r"\b(plain|accelerated|lit|zero|07_hermod_priorities)\.py$")
+# Each process of these jobs imports PyTorch, which takes seconds. The default stages run the job with Trainer.
+EXHAUSTIVE = re.compile(r"\b(plain|accelerated|lit|zero|02_pytorch_ddp|07_hermod_priorities)\.py$")
 CASES = [
     pytest.param(
         page, command, id=f"{page.name}: {command}", marks=pytest.mark.exhaustive if EXHAUSTIVE.search(command) else ()

@@ -136,7 +136,7 @@ def test_a_part_that_hangs_or_crashes_costs_its_row(deed: str, said: str, tmp_pa
     assert failed["note"].startswith("on host1: ") and said in failed["note"] and last["part"] == "healing", done
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_lost_process_leaves_what_was_found_until_then(tmp_path: Path) -> None:
     deed = "os.kill(os.getppid(), signal.SIGKILL)"
     variables = {"THESEUS_DEVICE": "host", **loading(IN_PART.format(part="on_host", deed=deed), tmp_path)}

@@ -121,6 +121,7 @@ def check_lone_fault(job: Job, fault: Fault) -> None:
     job.run(1.0)
 
 
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("seed", range(int(SEEDS[0]), int(SEEDS[-1]) + 1))
 @pytest.mark.slow
 def test_blame_is_right_and_is_undone(seed: int) -> None:
