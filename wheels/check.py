@@ -113,7 +113,9 @@ def check_two_ranks(folder: Path) -> None:
 def check_finetune(folder: Path) -> None:
     """examples/08_finetune heals and has gloo's losses, on the newest torch's adapter, with ranks that are not root."""
     release = torches.RELEASES[-1]
-    python = install(folder, FINETUNE_PYTHON, "[finetune,testbed]", f"torch=={release}")
+    # Pinned as in `make finetune`, so that a faulty new release of another project's package does not fail our wheel.
+    pins = f"--constraint={ROOT / 'constraints.txt'}"
+    python = install(folder, FINETUNE_PYTHON, "[finetune,testbed]", f"torch=={release}", pins)
     example = shutil.copytree(ROOT / "examples" / "08_finetune", folder / "example")
     user = ["--user", "nobody"] if os.geteuid() == 0 else []
     print(f"fine-tuning on Python {FINETUNE_PYTHON} and torch {release}", *user, flush=True)
