@@ -32,7 +32,7 @@ DROPPED = ("THESEUS_", "NCCL_", "TORCH_", "PYTHON")
 # Importing PyTorch takes seconds, on a busy machine many.
 WAIT_LIMIT = 200.0
 
-# CI runs one case of most tests on our kernels. In the PyTorch that it installs, nccl and nccl2 are the same backend.
+# CI's stage nccl runs one case of most tests on our kernels. In its PyTorch, nccl and nccl2 are the same backend.
 pytestmark = [pytest.mark.timeout(280), pytest.mark.sample(1)]
 
 
