@@ -109,7 +109,7 @@ async def connect(host: str, port: int, secret: bytes) -> Channel:
     """Connects to the controller. Raises OSError, or Refused if the handshake fails."""
     try:
         return await asyncio.wait_for(_connect(host, port, secret), _HANDSHAKE_SECONDS)
-    except (asyncio.TimeoutError, TimeoutError):
+    except TimeoutError:
         raise Refused(f"{host}:{port} does not answer as a controller does") from None
     except asyncio.IncompleteReadError:
         raise Refused(f"{host}:{port} closed the connection: is it a controller with the same secret?") from None

@@ -21,7 +21,7 @@ from array import array
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from types import FrameType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -35,7 +35,6 @@ from theseus_common.collectives import PLANNED, collective_named
 _COLUMNS = ("src", "dst", "step", "chunk", "op", "rail")
 _MAX_STEPS = 1 << 24
 _MAX_RAILS = 1 << 15
-_Value = TypeVar("_Value")
 
 
 class Op(IntEnum):
@@ -67,7 +66,7 @@ _OP_NAMES = {
 }
 
 
-def _either(name: str, value: _Value | None, paper_name: str, paper_value: _Value | None) -> _Value:
+def _either[Value](name: str, value: Value | None, paper_name: str, paper_value: Value | None) -> Value:
     if value is not None and paper_value is not None:
         raise TypeError(f"Transfer() got both {name} and {paper_name}, which mean the same")
     if (given := paper_value if value is None else value) is None:

@@ -10,16 +10,11 @@ import codecs
 import json
 import os
 import re
-import sys
+import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
+from typing import Any
 
 __all__ = [
     "MAX_DEPTH",
@@ -32,7 +27,6 @@ __all__ = [
     "unicode_encoding",
 ]
 
-T = TypeVar("T")
 
 #: Levels of lists, objects and tables.
 MAX_DEPTH = 16
@@ -121,12 +115,12 @@ def parse_json(text: str, *, non_finite: bool = False) -> Any:
         raise ValueError(str(error).partition("; use sys.")[0]) from None
 
 
-def read_toml(file: Path, shape: type[T], max_bytes: int) -> T:
+def read_toml[T](file: Path, shape: type[T], max_bytes: int) -> T:
     """Returns a TOML file as `shape`, a msgspec Struct. OSError: as open()."""
     return parse_toml(decode_text(read_limited(file, max_bytes)), shape)
 
 
-def parse_toml(text: str, shape: type[T]) -> T:
+def parse_toml[T](text: str, shape: type[T]) -> T:
     """Returns a TOML document as `shape`, a msgspec Struct."""
     import msgspec
 

@@ -37,7 +37,7 @@ class Refused(Exception):
 
 
 #: What a failed, closed, silent or unauthenticated connection raises.
-CONNECTION_ERRORS = (OSError, EOFError, asyncio.TimeoutError, Refused)
+CONNECTION_ERRORS = (OSError, EOFError, Refused)
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ import math
 import sys
 import time
 from collections import Counter
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -24,7 +24,6 @@ from theseus_py.check.row import Row
 from theseus_py.check.runner import Outcome, Part
 from theseus_py.finding import Finding
 
-T = TypeVar("T")
 DEVICES = 8
 TARGET_SECONDS = 300
 # The seconds of each part, and what each doubling of its group's ranks adds, mostly for connecting them. A process
@@ -54,7 +53,7 @@ class ModelledControl(Control):
         self.steps: Counter[str] = Counter()
         self.seconds = 0.0
 
-    def gather(self, own: T, kind: type[T]) -> list[T]:
+    def gather[T](self, own: T, kind: type[T]) -> list[T]:
         values: list[Any] = [own] * self._hosts
         return [(f"host{rank}",) * 2 for rank in range(self._hosts)] if kind == tuple[str, str] else values  # type: ignore[misc]
 

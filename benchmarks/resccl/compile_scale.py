@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from benchmarks.harness import Result, describe, finish, in_words, parser, table
 from theseus_common.supervisor import python_command
@@ -26,7 +26,6 @@ TARGET_RANKS = 1024
 TARGET_SECONDS = 5.0
 TARGET_BYTES = 4 << 30
 GIB = 1 << 30
-T = TypeVar("T")
 
 
 def main() -> int:
@@ -115,7 +114,7 @@ def _measure(collective: str, ranks: int, rails: int, limit: float, cpu_seconds:
     }
 
 
-def _timed(work: Callable[[], T]) -> tuple[T, float]:
+def _timed[T](work: Callable[[], T]) -> tuple[T, float]:
     """Return what work gives, and its seconds; repeated where it is short, since processor time is counted coarsely."""
     before, times = time.process_time(), 0
     while True:

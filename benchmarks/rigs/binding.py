@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy.typing as npt
 
@@ -37,7 +37,6 @@ DATA_TYPES: dict[str, int] = {
 }
 
 Array = npt.NDArray[Any]
-T = TypeVar("T")
 
 
 class UniqueId(ctypes.Structure):
@@ -194,7 +193,7 @@ def size(count: int) -> ctypes.c_size_t:
     return ctypes.c_size_t(count)
 
 
-def run_as_threads(ranks: int, function: Callable[[int], T], seconds: float = 60) -> list[T]:
+def run_as_threads[T](ranks: int, function: Callable[[int], T], seconds: float = 60) -> list[T]:
     """Run function(rank) on one thread a rank, return the results in order; the first exception is raised here."""
     results: dict[int, T] = {}
     errors: list[BaseException] = []

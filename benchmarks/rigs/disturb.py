@@ -19,17 +19,14 @@ import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 NO_TARGET = 3
 _SEARCH_SECONDS = 5.0
 _LISTENER = re.compile(r"(\S+):(\d+)\s+\S+\s+users:\(\(\S+?pid=(\d+),fd=(\d+)")
 _CONNECTION = re.compile(r":(\d+)\s+([\d.]+):(\d+)\s+users:\(\(\S+?pid=(\d+),fd=(\d+)")
 
-T = TypeVar("T")
 
-
-def _found(search: Callable[[], list[T]]) -> list[T]:
+def _found[T](search: Callable[[], list[T]]) -> list[T]:
     deadline = time.monotonic() + _SEARCH_SECONDS
     while not (targets := search()):
         if time.monotonic() > deadline:

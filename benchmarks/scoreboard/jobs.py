@@ -15,7 +15,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import median
-from typing import TypeVar
 
 import msgspec
 
@@ -34,8 +33,6 @@ BOARD_MINUTES, CELL_MINUTES = 40, 2
 NEAR_NCCL = 1.01  # for a healthy step
 HEADERS = ["", "values", "step, s", "NCCL, s", "x NCCL", "x bound", "healed after", "back after", "NCCL's bits"]
 HEADERS += ["MiB added", "limit", "the report"]
-
-T = TypeVar("T")
 
 
 class Store:
@@ -58,7 +55,7 @@ class Store:
         new.write_text(json.dumps(content))  # msgspec's own JSON would lose a NaN
         new.rename(self.file(row, what))
 
-    def load(self, row: str, what: str, kind: type[T], part: str = "value") -> T | None:
+    def load[T](self, row: str, what: str, kind: type[T], part: str = "value") -> T | None:
         try:
             return msgspec.convert(json.loads(self.file(row, what).read_text())[part], kind)
         except (FileNotFoundError, ValueError, LookupError, TypeError, msgspec.ValidationError):

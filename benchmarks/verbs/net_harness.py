@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 VERSIONS = (8, 10, 11, 12)
 HANDLE_BYTES = 128
@@ -30,7 +30,6 @@ TAG = 3
 _GUARD = b"\xa5" * 64
 _PATTERN = random.Random(0).randbytes(4 << 20)
 _LOGGER = c.CFUNCTYPE(None, c.c_int, c.c_ulong, c.c_char_p, c.c_int, c.c_char_p, c.c_void_p)
-T = TypeVar("T")
 
 
 def functions_of(version: int) -> list[str]:
@@ -68,7 +67,7 @@ class PluginError(Exception):
         self.code = code
 
 
-def until(step: Callable[[], T | None], seconds: float = 60) -> T:
+def until[T](step: Callable[[], T | None], seconds: float = 60) -> T:
     """Repeats a call until it gives something."""
     deadline = time.monotonic() + seconds
     while (result := step()) is None:

@@ -16,10 +16,10 @@ A graph comes in two sizes, which are read in the same way:
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import StrEnum
 
 
-class Kind(str, Enum):
+class Kind(StrEnum):
     """Computation, or the type of a coflow."""
 
     COMPUTE = "compute"

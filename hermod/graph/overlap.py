@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
-from enum import Enum
+from enum import StrEnum
 
 from hermod.graph.model import Activity, Kind
 from hermod.graph.timeline import Card, Timeline, cards_of
 
 
-class Case(str, Enum):
+class Case(StrEnum):
     """Which of the three."""
 
     MICRO_BATCHES = "I"  # EP and PP of two micro-batches

@@ -45,7 +45,7 @@ async def _connect(stream: socket.socket, address: tuple[str, int]) -> None:
     stream.setblocking(False)
     try:
         await asyncio.wait_for(asyncio.get_running_loop().sock_connect(stream, address), _CONNECT_SECONDS)
-    except (OSError, asyncio.TimeoutError):
+    except OSError:
         raise OSError(f"the load cannot connect to port {address[1]}: let TCP through to ephemeral ports") from None
 
 

@@ -87,7 +87,7 @@ async def _measure(host: str, port: int, secret: bytes, levels: int) -> list[Fin
     try:
         dscps = [Marking().dscp(level, levels) for level in range(levels)]
         return await asyncio.wait_for(measure(channel, dscps), LONGEST_CHECK)
-    except (EOFError, ConnectionError, asyncio.TimeoutError, Refused, msgspec.DecodeError):
+    except (TimeoutError, EOFError, ConnectionError, Refused, msgspec.DecodeError):
         raise Failure(f"{host} did not finish the check: {remedy}", exit_code=2) from None
     finally:
         channel.drop()

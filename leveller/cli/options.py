@@ -54,7 +54,7 @@ async def ask(controller: str, secret: Path | None, subject: str, job: str = "")
             answer = await asyncio.wait_for(channel.receive(), 10)
         finally:
             channel.close()
-    except (OSError, Refused, asyncio.IncompleteReadError, asyncio.TimeoutError) as error:
+    except (OSError, Refused, asyncio.IncompleteReadError) as error:
         raise Failure(f"no answer from a controller at {host}:{port}: {error}") from None
     if not isinstance(answer, Answer):
         raise Failure("the controller gave no answer")

@@ -212,7 +212,7 @@ class TheseusJobs:
             if self._last_warning.get(uid) != str(error):  # a refused process tries again every few seconds
                 self._last_warning[uid] = str(error)
                 _log.warning("process %d of user %s is refused: %s", pid, user_name(uid), error)
-        except (OSError, asyncio.IncompleteReadError, asyncio.TimeoutError, asyncio.CancelledError):
+        except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
             pass  # the process has ended, or the agent does
         finally:
             self._connections[uid] -= 1

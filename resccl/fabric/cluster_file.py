@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -19,7 +19,6 @@ from theseus_common.units import parse_rate
 
 VERSION = 2
 _MAX_SWITCHES = 4096
-_Shape = TypeVar("_Shape")
 _Ranks = Annotated[int, msgspec.Meta(ge=1, le=MAX_HOST_RANKS)]
 _ReadHost = Callable[[str, gpus.Gpu | None], Host]
 _Switches = Annotated[int, msgspec.Meta(ge=1, le=_MAX_SWITCHES)]
@@ -91,7 +90,7 @@ def _keys_of_version_2(file: _File) -> Iterator[str]:
         yield "network.rails"
 
 
-def _parse(text: str, shape: type[_Shape]) -> _Shape:
+def _parse[Shape](text: str, shape: type[Shape]) -> Shape:
     try:
         return parse_toml(text, shape)
     except msgspec.ValidationError as error:

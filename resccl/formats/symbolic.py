@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from resccl.formats.common import FormatError
 from resccl.formats.program import Event, Instruction, Program, Run
 from resccl.formats.spaces import Place
 
-V = TypeVar("V")
-
 
 @dataclass
-class Algebra(Generic[V]):
+class Algebra[V]:
     """What values are: `leaf(rank, input index)`, `combine(left, right)`, `message(value, sender, receiver)`."""
 
     leaf: Callable[[int, int], V]
@@ -23,7 +20,7 @@ class Algebra(Generic[V]):
 
 
 @dataclass
-class Trace(Generic[V]):
+class Trace[V]:
     """`memory` at the end; `results` of each instruction; `operands` of each: own old value, then what it read."""
 
     memory: dict[tuple[int, Place], V] = field(default_factory=dict)
@@ -31,7 +28,7 @@ class Trace(Generic[V]):
     operands: dict[Event, list[V]] = field(default_factory=dict)
 
 
-def evaluate(program: Program, run: Run, algebra: Algebra[V]) -> Trace[V]:
+def evaluate[V](program: Program, run: Run, algebra: Algebra[V]) -> Trace[V]:
     """Runs `program` in the order of `run`. Raises FormatError where it reads what nothing has written."""
     trace: Trace[V] = Trace()
     for event in run.order:
@@ -41,7 +38,7 @@ def evaluate(program: Program, run: Run, algebra: Algebra[V]) -> Trace[V]:
     return trace
 
 
-def _execute(
+def _execute[V](
     program: Program, run: Run, algebra: Algebra[V], trace: Trace[V], event: Event, instruction: Instruction
 ) -> None:
     rank = event[0]

@@ -12,11 +12,10 @@ import queue
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from theseus_py import Communicator, _core, create_unique_id
 
-Result = TypeVar("Result")
 # Far more than any call here needs, even on a machine that is busy with other things.
 WAIT_LIMIT = 120.0
 _KEPT = 3
@@ -67,7 +66,7 @@ class Pool:
         self._threads: list[RankThread] = []
         self._communicators: dict[tuple[int, tuple[tuple[str, str], ...]], list[Communicator]] = {}
 
-    def run(self, ranks: int, body: Callable[[int], Result]) -> list[Result]:
+    def run[Result](self, ranks: int, body: Callable[[int], Result]) -> list[Result]:
         """Run body(rank) on each of `ranks` threads; return the results by rank, or raise the first error."""
         while len(self._threads) < ranks:
             self._threads.append(RankThread())
@@ -93,7 +92,7 @@ class Pool:
         unique_id = create_unique_id()
         return self.run(ranks, lambda rank: Communicator.init(unique_id, ranks, rank))
 
-    def run_with(
+    def run_with[Result](
         self, ranks: int, body: Callable[[Communicator], Result], environment: Mapping[str, str] | None = None
     ) -> list[Result]:
         """As run(), over a communicator that was made under `environment` and kept until others are asked for."""

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 from theseus_py import _core
 from theseus_py.agent.evidence import collect
@@ -44,7 +44,6 @@ from theseus_py.errors import InternalError, SystemError_, TheseusError
 __all__ = ["Agent", "Life", "MakeMonitor", "Monitor"]
 
 _log = logging.getLogger(__name__)
-_Result = TypeVar("_Result")
 _IDLE_TICK_SECONDS = 0.1
 _MONITOR_SECONDS = 0.020
 _RETRY_SECONDS = 3.0
@@ -78,7 +77,7 @@ class Monitor(Protocol):
     def close(self) -> None: ...
 
 
-MakeMonitor: TypeAlias = "Callable[[Agent], Monitor]"
+type MakeMonitor = Callable[[Agent], Monitor]
 
 
 class Agent:
@@ -169,7 +168,7 @@ class Agent:
     def stop(self) -> None:
         self._done.set()
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
+    def _spawn[Result](self, coroutine: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         task = asyncio.ensure_future(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Container, Iterable, Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -15,8 +14,6 @@ from theseus_py.diagnosis.evidence import Evidence, Host, Late
 from theseus_py.finding import Finding
 
 __all__ = ["collect", "examine", "report_of"]
-
-_Result = TypeVar("_Result")
 
 
 def report_of(agent: AgentView, pages: Iterable[CallWatch], late: Iterable[Late] = ()) -> Host:
@@ -33,7 +30,7 @@ async def _ask(agent: AgentView, excused: Container[str] = ()) -> tuple[list[byt
     return list(reports.values()), tuple(agent.name_of(h) for h in hosts if h not in reports and h not in excused)
 
 
-async def examine(agent: AgentView, excused: Container[str], judge: Callable[[Evidence], _Result]) -> _Result:
+async def examine[Result](agent: AgentView, excused: Container[str], judge: Callable[[Evidence], Result]) -> Result:
     """Judges on a thread, so that Raft goes on. `excused` hosts have finished or are alive, even if silent."""
     reports, silent = await _ask(agent, excused)
     decode = msgspec.json.Decoder(Host).decode

@@ -7,7 +7,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, TypeVar, get_args, get_type_hints
+from typing import TYPE_CHECKING, Any, get_args, get_type_hints
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -26,7 +26,6 @@ _ANSWER_SECONDS = 2.0
 _RETRY_SECONDS = 2.0
 _LONGEST_ARRAY = 1024  # elements of an attribute that are shown one by one
 _EVENTS = get_args(get_type_hints(Event)["what"])
-_Family = TypeVar("_Family", GaugeMetricFamily, CounterMetricFamily)
 
 
 def families_of(status: dict[str, Any]) -> list[Metric]:
@@ -75,7 +74,9 @@ def families_of(status: dict[str, Any]) -> list[Metric]:
 def _operator_families(status: dict[str, Any], named: dict[str, str]) -> list[Metric]:
     """Returns the metrics of NICs, ranks and events."""
 
-    def family(kind: type[_Family], name: str, text: str, label: str, rows: Iterable[tuple[object, float]]) -> _Family:
+    def family[Family: (GaugeMetricFamily, CounterMetricFamily)](
+        kind: type[Family], name: str, text: str, label: str, rows: Iterable[tuple[object, float]]
+    ) -> Family:
         made = kind(name, text, labels=[*named, label] if label else list(named))
         for key, value in rows:
             made.add_metric([*named.values(), str(key)] if label else list(named.values()), value)
@@ -171,7 +172,9 @@ def _communicator_families(communicators: list[dict[str, Any]], names: list[str]
     """Returns the metrics of each communicator by local rank, and the schedules in use by collective and size."""
     names = [*names, "communicator", "name", "rank"]
 
-    def family(kind: type[_Family], name: str, text: str, value: Callable[[dict[str, Any]], float]) -> _Family:
+    def family[Family: (GaugeMetricFamily, CounterMetricFamily)](
+        kind: type[Family], name: str, text: str, value: Callable[[dict[str, Any]], float]
+    ) -> Family:
         made = kind(name, text, labels=names)
         for each in communicators:
             for rank in each["local"]:

@@ -16,7 +16,7 @@ import struct
 import typing
 from collections.abc import Callable
 from multiprocessing.process import BaseProcess
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -27,8 +27,6 @@ __all__ = ["Worker", "WorkerDied", "WorkerError"]
 _HEADER = struct.Struct("<I?")  # length; whether the payload is the text of an exception
 _LONGEST_ANSWER = 64 << 20
 _REAP_SECONDS = 0.5  # the agent's event loop stands still meanwhile
-_Request = TypeVar("_Request")
-_Answer = TypeVar("_Answer")
 
 
 class WorkerError(Exception):
@@ -39,10 +37,10 @@ class WorkerDied(WorkerError):
     """The worker ended, or sent a malformed answer. The next call starts a new one."""
 
 
-class Worker(Generic[_Request, _Answer]):
+class Worker[Request, Answer]:
     """Runs one function in a separate process, which starts at the first call. Calls are serialised."""
 
-    def __init__(self, function: Callable[[_Request], _Answer], niceness: int = 0) -> None:
+    def __init__(self, function: Callable[[Request], Answer], niceness: int = 0) -> None:
         """`function` must be module-level and have annotations that msgspec understands."""
         self._function = function
         self._niceness = niceness
@@ -50,14 +48,14 @@ class Worker(Generic[_Request, _Answer]):
         self._turn = asyncio.Lock()
         self._running: tuple[BaseProcess, asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
-    async def call(self, request: _Request) -> _Answer:
+    async def call(self, request: Request) -> Answer:
         """Returns the function's result for `request`. Raises WorkerError if it raised or the worker died."""
         payload = msgspec.msgpack.encode(request)
         async with self._turn:
             try:
                 failed, answer = await self._exchange(payload)
                 if not failed:
-                    return typing.cast(_Answer, self._answers.decode(answer))
+                    return typing.cast(Answer, self._answers.decode(answer))
             except (OSError, EOFError, ValueError, msgspec.DecodeError, RecursionError) as error:
                 self.close()
                 raise WorkerDied(f"the worker process of {self._function.__name__} ended: {error!r}") from None

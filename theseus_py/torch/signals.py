@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
-
-_Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
 
 
-def deferring_signals(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+def deferring_signals[**Arguments, Result](function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
     """Let signal handlers run after `function`, as if it were one call into gloo. The default Ctrl-C interrupts it."""
     from theseus_py import _core  # every `import torch` loads this module, and must not load the library
 

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from theseus_py import Communicator, create_unique_id
 
-Result = TypeVar("Result")
 
-
-def run_ranks(ranks: int, body: Callable[[Communicator], Result], timeout: float = 60.0) -> list[Result]:
+def run_ranks[Result](ranks: int, body: Callable[[Communicator], Result], timeout: float = 60.0) -> list[Result]:
     """Run `body(communicator)` as each of `ranks` ranks; return the results by rank, or raise the first error."""
     unique_id = create_unique_id()
     results: list[Result | None] = [None] * ranks

@@ -112,7 +112,7 @@ class Publisher:
         try:
             await asyncio.wait_for(self._planner.call(request), _PLAN_SECONDS)
             self.succeeded()
-        except (WorkerError, asyncio.TimeoutError) as error:
+        except (TimeoutError, WorkerError) as error:
             self._planner.close()  # so that it is tried again
             self._failed(error)
 
@@ -162,7 +162,7 @@ class Publisher:
                 await self._publish(replace(self._request(self.published, health, cluster), first=in_use), detected)
             await self._publish(self._request(self.published, health, cluster), detected)
             self.succeeded()
-        except (WorkerError, TheseusError, asyncio.TimeoutError) as error:
+        except (TimeoutError, WorkerError, TheseusError) as error:
             self._due = True
             self._failed(error)
 

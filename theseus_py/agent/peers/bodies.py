@@ -113,7 +113,7 @@ class Bodies:
                 if not self._channel.send(host, Kind.FETCH, _FETCH.pack(request, body_hash, len(body))):
                     return None
                 total, piece = await asyncio.wait_for(answer, _ANSWER_SECONDS)
-            except (TimeoutError, asyncio.TimeoutError):
+            except TimeoutError:
                 return None
             finally:
                 del self._answers[request]

@@ -54,7 +54,7 @@ class Inquiry:
                 for host in list(awaited) if connected else []:
                     over = host if host in connected else connected[turn % len(connected)]
                     self._channel.send(over, Kind.ASK, Packer().u64(ticket).text(self._host).text(host).take())
-                with contextlib.suppress(TimeoutError, asyncio.TimeoutError):
+                with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(complete.wait(), _ROUND_SECONDS)
         finally:
             del self._open[ticket]

@@ -70,7 +70,7 @@ _HEADERS = 1.06  # wire bytes per payload byte, including the reverse direction'
 _OWN_PART = 7 / 8  # leaves enough of the job's traffic for the budget to notice it (monitors/probe_budget.py)
 _CROWDED = 0.25  # other traffic above this fraction of a probe's rate means contention
 _MUCH = 0.5  # other traffic, relative to the reference, above which contention explains a probe's timeout
-_FAILURES = (OSError, TimeoutError, asyncio.TimeoutError, EOFError)
+_FAILURES = (OSError, EOFError)
 
 
 class Path(NamedTuple):
@@ -389,7 +389,7 @@ class Prober:
         if address not in self.virtual_nics:
             return math.inf
         # A rank serves the query. If that rank is stopped, the last answer stands.
-        with contextlib.suppress(TheseusError, TimeoutError, asyncio.TimeoutError):
+        with contextlib.suppress(TheseusError, TimeoutError):
             query = asyncio.to_thread(_core.nic_rate, self._host, self.virtual_nics[address], incoming)
             self._virtual_rates[address, incoming] = await asyncio.wait_for(query, _QUERY_SECONDS)
         return self._virtual_rates.get((address, incoming)) or math.inf
@@ -429,7 +429,7 @@ class Prober:
         seconds = min(_BUDGET.unpack(head)[0] / 1e3, PROBE_SECONDS)
         arrivals, kernel = [(time.monotonic_ns(), 0)], KernelArrivals(raw, PROBE_BYTES, _SOCKET_BYTES)
         meter = _Meter(lambda: self._traffic(raw.getsockname()[0]), 1)
-        with contextlib.suppress(TimeoutError, asyncio.TimeoutError):
+        with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(_collect(end.reader, arrivals, kernel), seconds)
         own = arrivals[-1][1]
         moved, ns = last_stretch(kernel.samples, PROBE_BYTES, _BURST_BYTES) or goodput(arrivals, time.monotonic_ns())

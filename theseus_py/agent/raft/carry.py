@@ -95,7 +95,7 @@ class Carry:
     async def finished(self) -> None:
         """Waits a while for the old records, on which new ones may depend."""
         if not self._done.is_set():
-            with contextlib.suppress(TimeoutError, asyncio.TimeoutError):
+            with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._done.wait(), ANSWER_SECONDS)
 
     async def run(self) -> None:

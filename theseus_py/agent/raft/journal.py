@@ -18,13 +18,13 @@ import os
 import struct
 import zlib
 from pathlib import Path
-from typing import Annotated, TypeAlias, overload
+from typing import Annotated, overload
 
 import msgspec
 
 __all__ = ["Entry", "FileJournal"]
 
-Entry: TypeAlias = tuple[bytes, int, int]  # command, index, term
+type Entry = tuple[bytes, int, int]  # command, index, term
 
 _HEADER = struct.Struct("<IIQQ")  # length, CRC-32 of the rest, index, term
 

@@ -54,7 +54,7 @@ class Verifier:
         """
         try:
             return await asyncio.wait_for(self._worker.call((body, collective, root)), _VERIFY_SECONDS)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise Timeout(
                 f"the plan was not verified within {_VERIFY_SECONDS:g} s; publish it again when this host is less busy"
             ) from None

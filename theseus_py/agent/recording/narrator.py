@@ -9,7 +9,7 @@ import math
 from collections import Counter, deque
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from statistics import median
 
 import msgspec
@@ -37,7 +37,7 @@ _SPEED_CHANGE = 1.25  # the factor by which a learned speed must change to be wr
 
 def dated(event: Event) -> Event:
     """Returns an event whose text begins with its time."""
-    when = datetime.fromtimestamp(event.time, timezone.utc).strftime("%Y-%m-%d %H:%M:%S UTC")
+    when = datetime.fromtimestamp(event.time, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
     return msgspec.structs.replace(event, time=round(event.time, 3), text=f"{when}: {event.text}")
 
 

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
-from typing import TypeVar
 
 __all__ = ["culprits", "listed", "majority"]
 
-T = TypeVar("T", bound=Hashable)
 _MOST_LISTED = 4
 
 
-def majority(values: Iterable[T]) -> T | None:
+def majority[T: Hashable](values: Iterable[T]) -> T | None:
     """Returns the value that at least two and more than half of them have."""
     counts = Counter(values)
     return next((value for value, count in counts.most_common(1) if count >= 2 and 2 * count > counts.total()), None)
 
 
-def culprits(trials: Sequence[tuple[T, T, bool]]) -> set[T]:
+def culprits[T: Hashable](trials: Sequence[tuple[T, T, bool]]) -> set[T]:
     """Returns the ends that have passed no trial, and have failed one with a partner that has passed another."""
     clear = {end for *ends, has_passed in trials if has_passed for end in ends}
     return {
