@@ -23,7 +23,7 @@ endfunction()
 
 theseus_machine_library(ptx "ptx/*.cc")
 theseus_machine_library(ptx_kernel "gpu_machine/ptx_kernel.cc" ptx)
-theseus_machine_library(fake_cuda "gpu_machine/driver/*.cc" ptx theseus)
+theseus_machine_library(fake_cuda "gpu_machine/driver/*.cc" ptx theseus-cuda-emu theseus)
 theseus_machine_library(fake_cudart "gpu_machine/runtime/*.cc" fake_cuda ptx)
 theseus_machine_library(fake_nvml "gpu_machine/nvml.cc" fake_cuda)
 theseus_machine_library(fake_nccl "gpu_machine/fake_nccl.cc" fake_cuda)

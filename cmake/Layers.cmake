@@ -21,6 +21,7 @@ function(theseus_layer layer)
   file(GLOB_RECURSE sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/csrc/${layer}/*.cc")
   # Functions with the names of somebody else's belong to the one library that is loaded for them: see Rdma.cmake.
   list(FILTER sources EXCLUDE REGEX "/shim/hooks\\.cc$")
+  list(FILTER sources EXCLUDE REGEX "/csrc/drivers/cuda/emu/")  # see theseus_emulator below
   if(sources)
     add_library(theseus_${layer} STATIC ${sources})
     if(layer STREQUAL "kernels")
@@ -73,7 +74,14 @@ if(TARGET theseus_leveller_shim)
   target_include_directories(theseus_leveller_shim SYSTEM PUBLIC "${THESEUS_VERBS_INCLUDE}")
 endif()
 
-theseus_embed(drivers drivers/cuda/emu_device.h)
+# The emulator of CUDA is no part of libtheseus.so.0. Objects, because a weak reference takes nothing from an archive.
+file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/csrc/drivers/cuda/emu/*.cc")
+add_library(theseus_emulator OBJECT ${sources})
+target_link_libraries(theseus_emulator PRIVATE theseus_drivers)
+theseus_reuse_headers(theseus_emulator standard_headers)
+theseus_optimise(theseus_emulator -O1)
+
+theseus_embed(emulator drivers/cuda/emu_device.h)
 theseus_embed(kernels kernels/kernel_abi.h kernels/block.cuh kernels/flags.cuh kernels/numbers.cuh kernels/accesses.cuh
   kernels/pairs.cuh kernels/packs.cuh kernels/arithmetic.cuh kernels/frame.cuh kernels/ll.cuh kernels/move_lines.cuh
   kernels/move_memory.cuh kernels/step.cuh kernels/straight.cuh kernels/interpret.cuh kernels/divide.cuh

@@ -27,6 +27,14 @@ target_link_options(theseus PRIVATE "LINKER:--version-script=${theseus_map}" "LI
   "LINKER:-z,nodelete" ${theseus_complete})  # the watch thread lives as long as the process
 install(TARGETS theseus LIBRARY DESTINATION theseus_py/lib COMPONENT wheel NAMELINK_SKIP)
 
+# --- The emulator of CUDA, which libtheseus.so.0 loads for THESEUS_DEVICE=cuda-emu.
+add_library(theseus-cuda-emu SHARED $<TARGET_OBJECTS:theseus_emulator>)
+set_target_properties(theseus-cuda-emu PROPERTIES INSTALL_RPATH "$ORIGIN" LINKER_LANGUAGE CXX LINK_DEPENDS "${theseus_map}")
+target_link_libraries(theseus-cuda-emu PRIVATE theseus)
+target_link_options(theseus-cuda-emu PRIVATE "LINKER:--version-script=${theseus_map}" "LINKER:-Bsymbolic-functions"
+  ${theseus_complete})
+install(TARGETS theseus-cuda-emu LIBRARY DESTINATION theseus_py/lib COMPONENT wheel)
+
 # --- libnccl.so.2: the C ABI alone.
 set(nccl_folder "${PROJECT_SOURCE_DIR}/csrc/nccl_api")
 file(GLOB_RECURSE nccl_sources CONFIGURE_DEPENDS "${nccl_folder}/*.cc")

@@ -67,6 +67,9 @@ foreach(layer IN LISTS THESEUS_LAYERS THESEUS_SIDE_LAYERS)
   endif()
   theseus_test_program(${layer} ${sources})
   target_link_libraries(test_${layer} PRIVATE theseus_${layer} theseus_tests_folder GTest::gtest GTest::gtest_main)
+  if(layer MATCHES "^(drivers|transport|engines)$")
+    target_link_libraries(test_${layer} PRIVATE theseus_emulator)
+  endif()
 endforeach()
 
 if(THESEUS_SANITIZE STREQUAL "thread")
@@ -104,7 +107,7 @@ file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/emu/*.cc")
 if(sources)
   theseus_test_program(emu ${sources})
   target_include_directories(test_emu PRIVATE "${PROJECT_SOURCE_DIR}/tests/unit/runtime")
-  target_link_libraries(test_emu PRIVATE theseus_runtime GTest::gtest)
+  target_link_libraries(test_emu PRIVATE theseus_emulator theseus_runtime GTest::gtest)
   # Emulated kernels are loaded with variables of their own for each thread, in which LeakSanitizer loses its way (and ends
   # the process) where it looks for pointers.
   set_property(TEST emu engines APPEND PROPERTY
@@ -127,7 +130,7 @@ if(TARGET theseus_leveller_shim)
     OUTPUT_NAME ibverbs SOVERSION 1 LIBRARY_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/tests/verbs")
   file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/verbs/*.cc")
   theseus_test_program(verbs ${sources})
-  target_link_libraries(test_verbs PRIVATE theseus_transport GTest::gtest)
+  target_link_libraries(test_verbs PRIVATE theseus_emulator theseus_transport GTest::gtest)
   add_dependencies(test_verbs verbs_emulated)
 endif()
 

@@ -82,6 +82,25 @@ def test_loads_from_anywhere(folder: Path, tmp_path: Path) -> None:
     assert done.stdout.strip() == "4", done.stderr
 
 
+def test_the_emulator_is_a_library_of_its_own(folder: Path, tmp_path: Path) -> None:
+    """It is taken from the folder of libtheseus.so.0, and the error says so where it is missing."""
+    program = (
+        "import ctypes, sys; nccl = ctypes.CDLL(sys.argv[1]); nccl.ncclGetLastError.restype = ctypes.c_char_p;"
+        "print(nccl.ncclMemAlloc(ctypes.byref(ctypes.c_void_p()), ctypes.c_size_t(8)), nccl.ncclGetLastError(None))"
+    )
+
+    def answer_with(*names: str) -> str:
+        for name in names:
+            shutil.copy(folder / name, tmp_path / name)
+        command = [sys.executable, "-c", program, str(tmp_path / "libnccl.so.2")]
+        settings = {"THESEUS_DEVICE": "cuda-emu"}
+        return subprocess.run(command, capture_output=True, text=True, env=settings, timeout=120, check=True).stdout
+
+    refusal = answer_with("libnccl.so.2", "libtheseus.so.0")
+    assert refusal.startswith("1 ") and f"{tmp_path}/libtheseus-cuda-emu.so" in refusal
+    assert answer_with("libtheseus-cuda-emu.so").startswith("0 ")
+
+
 WRAPPER = """
 #include <nccl.h>
 #include <stdio.h>

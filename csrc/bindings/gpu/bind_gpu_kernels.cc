@@ -10,7 +10,7 @@
 
 #include "bindings/gpu/driver_call.h"
 #include "bindings/module.h"
-#include "drivers/cuda/emu/emu.h"
+#include "drivers/cuda/emulator_library.h"
 #include "drivers/nccl/library.h"
 #include "engines/cuda/execution/cuda_kernels.h"
 
@@ -82,9 +82,9 @@ void call_host(Driver& driver, int device, Address stream, const py::function& f
 }
 
 // On a real GPU, users make graphs with CUDA's own calls. On the emulator these are the only way.
-cuda::Emulator& emulator_of(Driver& driver) {
+const cuda::EmulatorLibrary& library_of(const Driver& driver) {
   if (!driver.emulated()) throw StatusError(Status::usage("graphs of a real driver are made by CUDA's own calls"));
-  return static_cast<cuda::Emulator&>(driver);
+  return *call(cuda::emulator_library);
 }
 
 struct Graph {
@@ -120,17 +120,17 @@ void bind_graphs(DriverClass& driver) {
   driver
       .def("begin_capture",
            [](Driver& d, int device, Address stream) {
-             cuda::Emulator& emulator = emulator_of(d);
-             call([&] { return emulator.begin_capture(device, stream_at(stream)); });
+             const cuda::EmulatorLibrary& library = library_of(d);
+             call([&] { return library.begin_capture(d, device, stream_at(stream)); });
            })
       .def("end_capture",
            [](Driver& d, int device, Address stream) {
-             cuda::Emulator& emulator = emulator_of(d);
-             return Graph{call([&] { return emulator.end_capture(device, stream_at(stream)); })};
+             const cuda::EmulatorLibrary& library = library_of(d);
+             return Graph{call([&] { return library.end_capture(d, device, stream_at(stream)); })};
            })
       .def("replay", [](Driver& d, int device, const Graph& graph, Address stream) {
-        cuda::Emulator& emulator = emulator_of(d);
-        call([&] { return emulator.replay(device, graph.graph, stream_at(stream)); });
+        const cuda::EmulatorLibrary& library = library_of(d);
+        call([&] { return library.replay(d, device, graph.graph, stream_at(stream)); });
       });
 }
 

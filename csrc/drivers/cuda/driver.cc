@@ -5,7 +5,7 @@
 #include "base/env.h"
 #include "base/log.h"
 #include "base/os/fork.h"
-#include "drivers/cuda/emu/emu.h"
+#include "drivers/cuda/emulator_library.h"
 #include "drivers/cuda/real/real.h"
 
 namespace theseus::cuda {
@@ -15,7 +15,11 @@ namespace {
 Result<Driver*> choose() {
   const std::string device = settings::device();
   if (device == "host") return static_cast<Driver*>(nullptr);
-  if (device == "cuda-emu") return static_cast<Driver*>(new Emulator(EmulatorOptions::from_settings()));
+  if (device == "cuda-emu") {
+    const Result<const EmulatorLibrary*> library = emulator_library();
+    if (!library) return library.status();
+    return (*library)->create().release();
+  }
   Result<std::unique_ptr<Driver>> real = open_real_driver();
   if (real) return real->release();
   if (device == "cuda") return real.status();

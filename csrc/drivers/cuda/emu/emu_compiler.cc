@@ -4,11 +4,16 @@
 #include <sstream>
 #include <utility>
 
+#include "base/embedded.h"
 #include "base/hash.h"
 #include "base/os/fork.h"
 #include "drivers/cuda/emu/emu_process.h"
 #include "drivers/cuda/emu_device.h"
-#include "drivers/cuda/texts.h"
+
+namespace theseus {
+// The headers that the emulator adds to every kernel's text.
+std::span<const EmbeddedText> embedded_emulator();
+}  // namespace theseus
 
 namespace theseus::cuda {
 namespace {
@@ -55,7 +60,7 @@ Result<std::unique_ptr<EmuCompiler>> EmuCompiler::make(const std::string& progra
 std::string EmuCompiler::identity(const DeviceInfo&) const {
   std::string text = "emulator " + std::to_string(emu::kAbiVersion) + ", " + version_;
   for (const std::string& flag : flags_) text += " " + flag;
-  for (const SourceText& header : emulator_headers())
+  for (const EmbeddedText& header : embedded_emulator())
     text += ", header " + std::to_string(hash_bytes(header.text.data(), header.text.size()));
   return text;
 }
@@ -66,7 +71,8 @@ Result<KernelImage> EmuCompiler::compile(const KernelSource& source, const Devic
   if (!folder) return folder.status();
   THESEUS_TRY(folder->write(kSource, "#line 1 \"" + source.name + "\"\n" + source.text));
   for (const SourceText& header : source.headers) THESEUS_TRY(folder->write(header.name, header.text));
-  for (const SourceText& header : emulator_headers()) THESEUS_TRY(folder->write(header.name, header.text));
+  for (const EmbeddedText& header : embedded_emulator())
+    THESEUS_TRY(folder->write(std::string(header.name), std::string(header.text)));
   std::vector<std::string> command{path_};
   command.insert(command.end(), flags_.begin(), flags_.end());
   command.insert(command.end(), source.options.begin(), source.options.end());
