@@ -325,12 +325,12 @@ std::vector<SettingDescription> SettingsTable::describe() const {
     const Row& row = kRows[i];
     const std::string text = hidden ? "(hidden)" : value.text;
     all.push_back({row.name, text, row.default_text, std::string(value.source), row.documentation});
-    // Programs also look settings up by name in this list, so a former name stays in it.
+    // The warning about an unknown THESEUS_ variable sends users to this list, so it has every name that is read.
     for (const std::string& alias : names_of(row)) {
       const auto has_row = [&alias](const Row& other) { return alias == other.name; };
       if (!alias.starts_with("THESEUS_") || std::ranges::any_of(kRows, has_row)) continue;
       all.push_back(
-          {alias, text, row.default_text, std::string(value.source), std::string("Former name of ") + row.name});
+          {alias, text, row.default_text, std::string(value.source), std::string("Another name of ") + row.name});
     }
   }
   return all;

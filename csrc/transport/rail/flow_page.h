@@ -52,7 +52,7 @@ struct FlowPage {
     char name[FlowCounters::kNameBytes];
     char address[FlowCounters::kNameBytes];
   } nics[kRails];
-  // These two lie in what is padding, and zero, for earlier releases.
+  // Zero until the process describes them.
   std::atomic<JobLevel> job_level;
   std::atomic<CoflowGain> coflow_gain;
   FlowCounters flows[kRows];
