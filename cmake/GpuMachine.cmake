@@ -26,11 +26,15 @@ theseus_machine_library(ptx_kernel "gpu_machine/ptx_kernel.cc" ptx)
 theseus_machine_library(fake_cuda "gpu_machine/driver/*.cc" ptx theseus-cuda-emu theseus)
 theseus_machine_library(fake_cudart "gpu_machine/runtime/*.cc" fake_cuda ptx)
 theseus_machine_library(fake_nvml "gpu_machine/nvml.cc" fake_cuda)
-theseus_machine_library(fake_nccl "gpu_machine/fake_nccl.cc" fake_cuda)
 set_target_properties(fake_cuda PROPERTIES OUTPUT_NAME cuda SOVERSION 1)
 set_target_properties(fake_nvml PROPERTIES OUTPUT_NAME nvidia-ml SOVERSION 1)
-set_target_properties(fake_nccl PROPERTIES
-  OUTPUT_NAME nccl SOVERSION 2 LIBRARY_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/tests/gpu_machine/fake_nccl")
+# One that is too old for Theseus, the machine's own, and one with windows and the device API.
+foreach(version 21504 22707 23007)
+  theseus_machine_library(fake_nccl_${version} "gpu_machine/fake_nccl.cc")
+  target_compile_definitions(fake_nccl_${version} PRIVATE VERSION=${version})
+  set_target_properties(fake_nccl_${version} PROPERTIES INSTALL_RPATH ""
+    OUTPUT_NAME nccl SOVERSION 2 LIBRARY_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/tests/gpu_machine/fake_nccl/${version}")
+endforeach()
 
 # The runner's lanes are vector loops. Not -march=native, with which a build would run only on its own kind of processor.
 file(STRINGS /proc/cpuinfo has_avx2 REGEX "^flags.* avx2 .*bmi2" LIMIT_COUNT 1)

@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 CACHES = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
 KERNELS = Path(os.environ.get("THESEUS_KERNEL_CACHE") or CACHES / "theseus" / "kernels")
 LIBRARIES = Path(os.environ.get("THESEUS_BUILD_DIR", ROOT / "build")) / "tests" / "gpu_machine"
-FAKE_NCCL = LIBRARIES / "fake_nccl" / "libnccl.so.2"
+FAKE_NCCL = LIBRARIES / "fake_nccl" / "22707" / "libnccl.so.2"
 RUNTIME = LIBRARIES / "libfake_cudart.so"
 GPUS = 4
 # For programs that compare GPUs. The host copies ten to thirty times as fast, at a rate that varies threefold.

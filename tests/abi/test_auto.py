@@ -176,7 +176,10 @@ def test_without_a_real_nccl_ours_runs(machine: Machine) -> None:
 
 @pytest.mark.parametrize(
     ("settings", "start", "words"),
-    [({"FAKE_NCCL_FAIL": "1"}, ON_OURS, "ncclCommInitRank"), ({"THESEUS_NVRTC": "/nowhere"}, ON_NCCL, "THESEUS_NVRTC")],
+    [
+        ({"FAKE_NCCL_FAIL": "ncclCommInitRank"}, ON_OURS, "ncclCommInitRank"),
+        ({"THESEUS_NVRTC": "/nowhere"}, ON_NCCL, "THESEUS_NVRTC"),
+    ],
     ids=["nccl", "nvrtc"],
 )
 def test_a_library_that_does_not_start_leaves_the_other(
@@ -194,7 +197,10 @@ def fail_the_check(machine: Machine) -> None:
 
 @pytest.mark.parametrize(
     ("settings", "words"),
-    [(TUNE | {"FAKE_NCCL_FAIL": "1"}, "ncclCommInitRank"), ({"THESEUS_DETERMINISTIC": "1"}, "THESEUS_DEVICE=cuda")],
+    [
+        (TUNE | {"FAKE_NCCL_FAIL": "ncclCommInitRank"}, "ncclCommInitRank"),
+        ({"THESEUS_DETERMINISTIC": "1"}, "THESEUS_DEVICE=cuda"),
+    ],
     ids=["no library", "deterministic"],
 )
 def test_kernels_that_failed_the_check_never_stand_in(checked: Machine, settings: dict[str, str], words: str) -> None:
@@ -305,7 +311,7 @@ def test_a_rank_that_dies_ends_the_wait_of_a_first_gpu_call(machine: Machine) ->
 
 
 def test_a_non_blocking_communicator_without_a_gpu_library_still_takes_host_memory(machine: Machine) -> None:
-    report = machine.job("first_error", {"FAKE_NCCL_FAIL": "1"}, blocking=False)
+    report = machine.job("first_error", {"FAKE_NCCL_FAIL": "ncclCommInitRank"}, blocking=False)
     assert "cannot work on GPU memory" in report["message"]
 
 

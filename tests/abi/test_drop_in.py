@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from abi.binding import VERSION
-from abi.test_fallback import compile_driver, compile_fake
+from abi.test_fallback import compile_driver, copy_fake
 
 pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler: install gcc")
 
@@ -38,19 +38,19 @@ def python(folder: Path, program: str, *arguments: str, **settings: str) -> str:
 )
 def test_import_takes_the_place_of_nccl(tmp_path: Path, device: str, steps: str, version: int) -> None:
     """Also for a library that names its own NCCL by RPATH, as PyTorch does."""
-    other = compile_fake(tmp_path / "other", OTHER)
+    other = copy_fake(tmp_path / "other", OTHER)
     (tmp_path / "user.c").write_text(USER)
     link = [str(other), f"-Wl,--disable-new-dtags,-rpath,{other.parent}"]
     subprocess.run(["cc", "-shared", "-fPIC", "user.c", *link, "-o", "user.so"], cwd=tmp_path, check=True)
     program = f"import ctypes; {steps}; print(user.version())"
-    assert python(tmp_path, program, THESEUS_DEVICE=device, FAKE_NCCL_LOG=os.devnull) == str(version)
+    assert python(tmp_path, program, THESEUS_DEVICE=device) == str(version)
 
 
 @pytest.mark.parametrize(("steps", "warnings"), [("{load}; import theseus_py", 1), ("import theseus_py; {load}", 0)])
 def test_an_import_that_comes_too_late_warns(tmp_path: Path, steps: str, warnings: int) -> None:
-    load = f"ctypes.CDLL({str(compile_fake(tmp_path / 'other', OTHER))!r})"
+    load = f"ctypes.CDLL({str(copy_fake(tmp_path / 'other', OTHER))!r})"
     program = f"import ctypes, sys; sys.stderr = sys.stdout; {steps.format(load=load)}"
-    printed = python(tmp_path, program, THESEUS_DEVICE="cuda", FAKE_NCCL_LOG=os.devnull)
+    printed = python(tmp_path, program, THESEUS_DEVICE="cuda")
     assert printed.count("Import theseus_py first") == warnings
 
 

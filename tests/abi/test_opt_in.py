@@ -48,7 +48,7 @@ def test_a_pass_alone_starts_no_kernels(checked):
 
 
 def test_they_do_not_stand_in_unasked_for_an_nccl_that_fails(checked):
-    report = checked.job("first_error", {"FAKE_NCCL_FAIL": "1"})
+    report = checked.job("first_error", {"FAKE_NCCL_FAIL": "ncclCommInitRank"})
     assert report["code"] != 0 and "ncclCommInitRank" in report["message"] and checked.touched() == {"context"}
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from abi.binding import REPOSITORY
-from abi.test_fallback import compile_driver, compile_fake
+from abi.test_fallback import compile_driver, copy_fake
 
 from benchmarks.harness.callgrind import READABLE, costs_in
 from benchmarks.native.programs import SOURCES
@@ -89,7 +89,9 @@ class Rig:
             "LD_LIBRARY_PATH": str(driver),
             "THESEUS_NVRTC": str(driver / "libcuda.so.1"),
             "THESEUS_KERNEL_CACHE": "off",
-            "THESEUS_NCCL": str(compile_fake(self.folder / "nccl", more=["-DONLY_COUNTED"])),
+            "THESEUS_NCCL": str(copy_fake(self.folder / "nccl")),
+            "FAKE_NCCL_MARK": "1",
+            "FAKE_MACHINE": str(self.folder / "output"),
         }
 
     def count(self, path: HotPath, **more_settings: str) -> Counts:

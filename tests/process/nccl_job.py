@@ -276,7 +276,7 @@ def dies_inside_nccl(rank: int, ranks: int) -> None:
     """At the first GPU call, rank 1 fails to join NCCL and is then killed, while rank 0 waits for it there."""
     own = Rank.join(rank, ranks)
     if rank == 1:
-        os.putenv("FAKE_NCCL_FAIL", "1")
+        os.putenv("FAKE_NCCL_FAIL", "ncclCommInitRank")
         signal.alarm(2)
     use_gpu(rank)
     data = on_gpu([1])
@@ -307,7 +307,7 @@ def dies_beside_another_start(rank: int, ranks: int) -> None:
     data = on_gpu([1])
     world.all_reduce(on_host([1]))
     if rank == 1:
-        os.putenv("FAKE_NCCL_FAIL", "1")
+        os.putenv("FAKE_NCCL_FAIL", "ncclCommInitRank")
         signal.alarm(2)
     if rank == 2:
         input()
