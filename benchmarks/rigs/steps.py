@@ -41,7 +41,7 @@ class Program:
     @property
     def tolerance(self) -> float:
         """The relative error of sums in another order, carried through the steps. bfloat16 has 8 bits."""
-        return 2**-8 if self.name.endswith("bf16") else 1e-4
+        return 2**-8 if self.name.endswith(("bf16", "mixed")) else 1e-4
 
 
 def steps_in(lines: Iterable[str], name: str) -> list[Step]:

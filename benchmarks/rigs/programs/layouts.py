@@ -72,7 +72,12 @@ def fsdp(run: Run, **options: Any) -> None:
 
 def fsdp_bf16(run: Run) -> None:
     """The same, computing and communicating in bfloat16."""
-    fsdp(run, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+    fsdp(run, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype=torch.bfloat16))
+
+
+def fsdp_mixed(run: Run) -> None:
+    """The same, but adding the gradients in float32."""
+    fsdp(run, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype=torch.float32))
 
 
 def hsdp(run: Run) -> None:
