@@ -12,6 +12,7 @@ from pathlib import Path
 
 from benchmarks.rigs import stubs
 from benchmarks.rigs.machine import CACHES, ROOT
+from benchmarks.rigs.real_nccl import OF_PYTORCH
 
 PYTHON = Path(os.environ.get("THESEUS_TEST_TORCH_CUDA_PYTHON", ROOT / "build/cuda-venv/bin/python")).absolute()
 _OPERATORS = Path(__file__).with_name("operators.cc")
@@ -19,10 +20,15 @@ _FIND_TORCH = "import importlib.util; print(importlib.util.find_spec('torch').su
 _COMPILE = ["c++", "-std=c++20", "-O1", "-fPIC", "-shared"]
 
 
+def python_for(nccl: str) -> Path:
+    """Returns the interpreter whose PyTorch imports on this release of NCCL."""
+    return ROOT / "build" / f"torch-{OF_PYTORCH[nccl]}" / "bin" / "python" if nccl in OF_PYTORCH else PYTHON
+
+
 @functools.cache
-def libraries() -> Path:
+def libraries(python: Path = PYTHON) -> Path:
     """Returns the folder with the operators and the stubs of NVIDIA's libraries, which are built once for a content."""
-    torch = Path(subprocess.check_output([PYTHON, "-c", _FIND_TORCH], text=True).strip())
+    torch = Path(subprocess.check_output([python, "-c", _FIND_TORCH], text=True).strip())
     sources = "".join(file.read_text() for file in (_OPERATORS, Path(stubs.__file__), torch / "version.py"))
     folder = CACHES / "theseus" / "cuda-torch" / hashlib.sha256(f"{_COMPILE}{sources}".encode()).hexdigest()[:16]
     folder.mkdir(parents=True, exist_ok=True)
@@ -38,13 +44,13 @@ def libraries() -> Path:
     return folder
 
 
-def with_operators(machine: Mapping[str, str], flops: float = 0) -> dict[str, str]:
+def with_operators(machine: Mapping[str, str], flops: float = 0, python: Path = PYTHON) -> dict[str, str]:
     """Adds to the environment of a machine. `flops`: the speed of its matrix products; 0: that of the CPU."""
     return {
         **machine,
-        "LD_LIBRARY_PATH": f"{machine['LD_LIBRARY_PATH']}:{libraries()}",
+        "LD_LIBRARY_PATH": f"{machine['LD_LIBRARY_PATH']}:{libraries(python)}",
         "PYTHONPATH": ":".join(filter(None, [str(_OPERATORS.with_name("site")), machine.get("PYTHONPATH")])),
-        "FAKE_OPERATORS": str(libraries() / "operators.so"),
+        "FAKE_OPERATORS": str(libraries(python) / "operators.so"),
         "FAKE_FLOPS": str(flops),
         "TORCHDYNAMO_DISABLE": "1",  # Triton's kernels do not run here
         "USE_HUB_KERNELS": "0",  # nor those that transformers would download

@@ -1,4 +1,4 @@
-"""The release of NVIDIA's NCCL that benchmarks use, and ranks on it."""
+"""The releases of NVIDIA's NCCL that tests and benchmarks use, and ranks on them."""
 
 from __future__ import annotations
 
@@ -11,19 +11,23 @@ from benchmarks.rigs.cluster import NAMED_HOST, Cluster
 from benchmarks.rigs.machine import ROOT, RealNccl
 from theseus_py.drop_in import NET_PLUGIN, library_path
 
-_RELEASE = Path(os.environ.get("THESEUS_TEST_REAL_NCCL", ROOT / "build" / "nccl"), "2.32.7").resolve()
+_INSTALLED = Path(os.environ.get("THESEUS_TEST_REAL_NCCL", ROOT / "build" / "nccl")).resolve()
+# The Makefile installs the same.
+OLDEST, NEWEST = "2.21.5", "2.32.7"
+# Those that PyTorch 2.10 to 2.13 ship, each with a PyTorch that imports on it.
+OF_PYTORCH = {"2.27.5": "2.10.0", "2.28.9": "2.11.0", "2.29.7": "2.11.0"}
 # NCCL takes the NICs for fast ones, and would choose the protocol of short calls, which doubles the bytes.
 SIMPLE = {"NCCL_PROTO": "Simple"}
 
 
-def lacking() -> str | None:
+def lacking(version: str = NEWEST) -> str | None:
     """Returns why such ranks cannot run here, or None."""
-    return None if _RELEASE.exists() else "NVIDIA's NCCL is not unpacked: run make test-real-nccl"
+    return None if release(version).folder.exists() else f"NCCL {version} is not unpacked: run make real-nccl ALL=1"
 
 
-def release() -> RealNccl:
+def release(version: str = NEWEST) -> RealNccl:
     """Returns the NCCL that the ranks use."""
-    return RealNccl(_RELEASE)
+    return RealNccl(_INSTALLED / version)
 
 
 def cluster_of(hosts: int, ranks_per_host: int, rate: str | float | None) -> Cluster:

@@ -26,13 +26,13 @@ THESEUS_RUN = [*THESEUS, "run", "--"]
 _RECORD_SECONDS = 30.0  # from the end of a job to that of its record
 
 
-def lacking(verbs: bool = False) -> str | None:
+def lacking(verbs: bool = False, nccl: str = real_nccl.NEWEST) -> str | None:
     """Returns why such jobs cannot run here, or None."""
-    if not cuda_torch.PYTHON.exists():
-        return "PyTorch's CUDA build is not installed: run make real-nccl"
+    if not cuda_torch.python_for(nccl).exists():
+        return f"PyTorch's CUDA build for NCCL {nccl} is not installed: run make test-training ALL=1"
     if verbs and not LIBRARY.exists():
         return "the emulated libibverbs is not built: install libibverbs-dev, and run make tests-build"
-    return real_nccl.lacking() or next(iter(missing()), None)
+    return real_nccl.lacking(nccl) or next(iter(missing()), None)
 
 
 def script_of(*programs: Program) -> list[str]:
@@ -58,7 +58,7 @@ def environment_of(
         machine["LD_LIBRARY_PATH"] += f":{LIBRARY.parent}"
     return {
         **inherited(),
-        **cuda_torch.with_operators(machine, flops),
+        **cuda_torch.with_operators(machine, flops, cuda_torch.python_for(release.folder.name)),
         "FAKE_GPUS": str(len(nics)),
         "FAKE_MEMORY": str(GPU_MEMORY),
         "FAKE_LAUNCH_LOG": "1",
@@ -75,9 +75,16 @@ def environment_of(
 class Training(Cluster):
     """The hosts of one job, with a NIC for each GPU. The job runs in `folder`."""
 
-    def __init__(self, gpus: int = 2, rate: str | float | None = None, hosts: int = HOSTS, verbs: bool = False) -> None:
-        """`verbs`: the NICs have emulated RDMA, with GPUDirect."""
-        super().__init__(real_nccl.release(), hosts, gpus, rate, verbs)
+    def __init__(
+        self,
+        gpus: int = 2,
+        rate: str | float | None = None,
+        hosts: int = HOSTS,
+        verbs: bool = False,
+        nccl: str = real_nccl.NEWEST,
+    ) -> None:
+        """`verbs`: the NICs have emulated RDMA, with GPUDirect. `nccl`: the release, which also decides PyTorch's."""
+        super().__init__(real_nccl.release(nccl), hosts, gpus, rate, verbs)
         self.folder, self._verbs = self._root, verbs
         self._site: dict[str, str] = {}
         # Only the programs: the checkout itself would also give the ranks Theseus's Python package.
@@ -94,7 +101,8 @@ class Training(Cluster):
         """Starts torchrun on each host, behind `launcher`. `flops`: the speed of a GPU's matrix products."""
         shape = self.bed.shape
         hosts = [self._environment(host, flops) for host in range(shape.hosts)]
-        torchrun = [str(cuda_torch.PYTHON.with_name("torchrun")), f"--master-addr={shape.management_address(0)}"]
+        python = cuda_torch.python_for(self.release.folder.name)
+        torchrun = [str(python.with_name("torchrun")), f"--master-addr={shape.management_address(0)}"]
         torchrun += [f"--nnodes={shape.hosts}", f"--nproc-per-node={self.ranks_per_host}"]
         command = ["env", "-C", str(self.folder), *launcher, *torchrun, *script]
         self.job = Job(self.bed, command, [(host, own, {}) for host, own in enumerate(hosts)], self._hear)
@@ -154,6 +162,17 @@ class Training(Cluster):
             with contextlib.suppress(ValueError):
                 return Summary(read(newest_record(folder, "")))
         return None
+
+    def healed_nics(self) -> set[tuple[str, str]]:
+        """Returns the hosts and NICs that the report says the traffic has moved off, with a measured gain."""
+        report = self.report()
+        return {(each.host, each.nic) for each in report.faults if each.healed} if report else set()
+
+    def sent_during(self, program: Program, steps: int, host: int) -> list[int]:
+        """Waits for so many more steps, and returns the bytes that each NIC of a host has sent in them."""
+        last, before = len(self.steps(program)) + steps, self.bed.bytes()[host]
+        self.until(lambda: len(self.steps(program)) >= last, limit=300)
+        return [now.sent - then.sent for then, now in zip(before, self.bed.bytes()[host], strict=True)]
 
     def final_report(self, program: Program) -> Summary:
         """Ends the job, and returns the report of its whole record. Raises AssertionError."""

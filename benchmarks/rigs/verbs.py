@@ -46,6 +46,7 @@ def hgx_host(folder: Path, host: int, gpus: int) -> dict[str, str]:
     (folder / "topology.xml").write_text(topology(names, gpus, _SOCKETS))
     return {
         "FAKE_GPUDIRECT": "1",
+        "NCCL_GIN_TYPE": "2",  # by the CPU's proxy: otherwise NCCL 2.28.9 crashes on NICs that are not NVIDIA's
         "NCCL_IBVERBS_LIB": str(LIBRARY),
         "NCCL_IB_DISABLE": "0",
         "NCCL_TOPO_FILE": str(folder / "topology.xml"),

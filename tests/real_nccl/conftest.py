@@ -1,20 +1,20 @@
 import os
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
-from benchmarks.rigs.machine import RealNccl
+from benchmarks.rigs import real_nccl
+from benchmarks.rigs.real_nccl import NEWEST, OF_PYTORCH, OLDEST
 
-# The Makefile installs the same.
-OLDEST, NEWEST = "2.21.5", "2.32.7"
-OLDEST_CASE = pytest.param(OLDEST, marks=pytest.mark.exhaustive)
+
+def only_in_full_runs(*versions):
+    return [pytest.param(each, marks=pytest.mark.exhaustive) for each in versions]
 
 
 def release_of(version):
     if "THESEUS_TEST_REAL_NCCL" not in os.environ:
         pytest.skip("NVIDIA's NCCL is not unpacked for the emulated machine: run make test-real-nccl")
-    return RealNccl(Path(os.environ["THESEUS_TEST_REAL_NCCL"], version).resolve())
+    return real_nccl.release(version)
 
 
 @pytest.fixture
@@ -22,13 +22,19 @@ def newest():
     return release_of(NEWEST)
 
 
-@pytest.fixture(params=[OLDEST_CASE])
+@pytest.fixture(params=only_in_full_runs(OLDEST))
 def oldest(request):
     return release_of(request.param)
 
 
-@pytest.fixture(params=[OLDEST_CASE, NEWEST])
+@pytest.fixture(params=[*only_in_full_runs(OLDEST, *OF_PYTORCH), NEWEST])
 def release(request):
+    return release_of(request.param)
+
+
+@pytest.fixture(params=["2.28.9", *only_in_full_runs("2.27.5", "2.29.7", NEWEST)])
+def of_users(request):
+    """For what differs between the releases that PyTorch ships."""
     return release_of(request.param)
 
 

@@ -3,7 +3,8 @@
 import pytest
 from abi.binding import library_folder
 
-from real_nccl.conftest import NEWEST, OLDEST, release_of
+from benchmarks.rigs.real_nccl import NEWEST, OLDEST
+from real_nccl.conftest import release_of
 from real_nccl.jobs import ALONE, run
 
 # Function, type, count, factor, in place; and the elements that NCCL alone leaves out.

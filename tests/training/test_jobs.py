@@ -24,12 +24,6 @@ def assert_as_the_references(job, programs):
         assert differences(job.steps(program), expected[program.name], program.tolerance) == [], program
 
 
-def healed_nics(job):
-    """Those that the report says the traffic has moved off, with a measured gain."""
-    report = job.report()
-    return {(each.host, each.nic) for each in report.faults if each.healed} if report else set()
-
-
 def test_fsdp_and_2d_layouts_through_a_slow_nic():
     """The NIC slows down under FSDP2, and stays slow for the others."""
     fsdp = Program("fsdp", steps=10_000, width=224, layers=1)
@@ -38,11 +32,8 @@ def test_fsdp_and_2d_layouts_through_a_slow_nic():
         job.on_gpus(script_of(fsdp, *others))
         job.until(lambda: len(job.steps(fsdp)) >= 12, limit=300)
         job.bed.cap(1, 1, 0.125)
-        job.until(lambda: ("host1", "eth1") in healed_nics(job), limit=200)
-        found_at = len(job.steps(fsdp))
-        before = job.bed.bytes()[1]
-        job.until(lambda: len(job.steps(fsdp)) >= found_at + SLOW_STEPS, limit=300)
-        healthy, slow = (now.sent - then.sent for then, now in zip(before, job.bed.bytes()[1], strict=True))
+        job.until(lambda: ("host1", "eth1") in job.healed_nics(), limit=200)
+        healthy, slow = job.sent_during(fsdp, SLOW_STEPS, host=1)
         assert slow < 0.5 * healthy, job.said()  # NCCL alone loads both alike
         job.stop(fsdp)
         job.finish()
@@ -70,7 +61,7 @@ def test_a_job_whose_theseus_is_disturbed_keeps_nccls_losses():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("names", ["ddp fsdp_bf16 moe pipeline graph llama trainer", "megatron"])
+@pytest.mark.parametrize("names", ["ddp fsdp_bf16 fsdp_mixed moe pipeline graph llama trainer", "megatron"])
 def test_programs(names):
     programs = [Program(name) for name in names.split()]
     with Training(programs[0].gpus) as job:
