@@ -37,7 +37,7 @@ struct Registration {
 
 // Only a matter of speed, so a refusal is no error.
 void* register_in_real_nccl(const Communicator& communicator, void* buffer, size_t bytes) {
-  void* const real_comm = communicator.real_nccl();
+  void* const real_comm = real_comm_of_collectives(communicator);
   if (real_comm == nullptr || !communicator.follows_buffers() || !cuda::ProgramsGpus::get().hold(buffer))
     return nullptr;
   void* handle = nullptr;
@@ -47,7 +47,8 @@ void* register_in_real_nccl(const Communicator& communicator, void* buffer, size
 
 void withdraw(Communicator& communicator, const Registration& registration) {
   if (registration.lent) communicator.deregister_buffer(registration.pointer);
-  if (void* const real_comm = communicator.real_nccl(); real_comm != nullptr && registration.real != nullptr) {
+  if (void* const real_comm = real_comm_of_collectives(communicator);
+      real_comm != nullptr && registration.real != nullptr) {
     (void)nccl::call(*nccl::Library::get(), "ncclCommDeregister", real_comm, registration.real);
   }
 }
@@ -130,23 +131,42 @@ ncclResult_t register_with_real_nccl(ncclComm_t comm, Communicator* communicator
     *win = static_cast<ncclWindow_t>(registrations().add({Kind::Window, comm, buff}, size));
     return Status();
   };
-  return submit_fallback(communicator,
-                         {.function = kFunction,
-                          .all_ranks_call = true,
-                          .run =
-                              [buff, size, win, winFlags](const RealNccl& nccl, ncclComm_t real_comm) {
-                                if (nccl.ncclCommWindowRegister == nullptr) return lacks(nccl, kFunction);
-                                return real_status(nccl, kFunction,
-                                                   nccl.ncclCommWindowRegister(real_comm, buff, size, win, winFlags));
-                              },
-                          // NCCL returns neither a window nor an error for memory that it cannot register.
-                          .after =
-                              [comm, communicator, buff, size, win] {
-                                if (*win == nullptr) return;
-                                RealHandles::all().add_window(*win, communicator);
-                                registrations().add({Kind::Window, comm, buff}, size, *win);
-                              },
-                          .without = remember});
+  // Collectives gain from a window too, so a separate communicator of theirs gets one of its own.
+  const auto of_collectives = std::make_shared<ncclWindow_t>();
+  const auto run = [=](const RealNccl& nccl, ncclComm_t real_comm) {
+    if (nccl.ncclCommWindowRegister == nullptr) return lacks(nccl, kFunction);
+    const auto add = [&](ncclComm_t to, ncclWindow_t* made) {
+      return unless_in_progress(
+          real_status(nccl, kFunction, nccl.ncclCommWindowRegister(to, buff, size, made, winFlags)));
+    };
+    THESEUS_TRY(add(real_comm, win));
+    const ncclComm_t other = real_comm_of_collectives(*communicator);
+    return other == real_comm ? Status() : add(other, of_collectives.get());
+  };
+  // NCCL returns neither a window nor an error for memory that it cannot register.
+  const auto after = [comm, communicator, buff, size, win, of_collectives] {
+    if (*win == nullptr) return;
+    RealHandles::all().add_window(*win, communicator, *of_collectives);
+    registrations().add({Kind::Window, comm, buff}, size, *win);
+  };
+  return submit_fallback(
+      communicator, {.function = kFunction, .all_ranks_call = true, .run = run, .after = after, .without = remember});
+}
+
+ncclResult_t deregister_from_real_nccl(ncclComm_t comm, Communicator* communicator, ncclWindow_t win) {
+  constexpr const char* kFunction = "ncclCommWindowDeregister";
+  const auto run = [communicator, win](const RealNccl& nccl, ncclComm_t real_comm) {
+    if (const ncclWindow_t other = RealHandles::all().window_of_collectives(win); other != nullptr) {
+      THESEUS_TRY(
+          real_status(nccl, kFunction, nccl.ncclCommWindowDeregister(real_comm_of_collectives(*communicator), other)));
+    }
+    return real_status(nccl, kFunction, nccl.ncclCommWindowDeregister(real_comm, win));
+  };
+  const auto after = [comm, win] {
+    RealHandles::all().remove_window(win);
+    registrations().remove(Kind::Window, comm, win);
+  };
+  return submit_fallback(communicator, {.function = kFunction, .run = run, .after = after});
 }
 
 }  // namespace
@@ -230,17 +250,7 @@ ncclResult_t ncclCommWindowDeregister(ncclComm_t comm, ncclWindow_t win) noexcep
   Communicator* communicator = find(comm);
   if (communicator == nullptr) return refuse_handle(kFunction, comm);
   if (win != nullptr && RealHandles::all().owner(win) == communicator) {
-    return submit_fallback(communicator, {.function = kFunction,
-                                          .run =
-                                              [win](const RealNccl& nccl, ncclComm_t real_comm) {
-                                                return real_status(nccl, kFunction,
-                                                                   nccl.ncclCommWindowDeregister(real_comm, win));
-                                              },
-                                          .after =
-                                              [comm, win] {
-                                                RealHandles::all().remove_window(win);
-                                                registrations().remove(Kind::Window, comm, win);
-                                              }});
+    return deregister_from_real_nccl(comm, communicator, win);
   }
   if (win == nullptr || registrations().remove(Kind::Window, comm, win)) return ncclSuccess;
   return invalid_argument(kFunction, "win is not a window of this communicator");

@@ -45,6 +45,33 @@ auto ask_real_nccl(ncclComm_t comm, Arguments... arguments) {
   return std::optional<Answer>(((*real_nccl()).*Function)(real_comm, arguments...));
 }
 
+// ncclCommProperties_t of NCCL 2.29.2 and 2.29.3, the only releases that both tell it and can lack GIN.
+struct EarlyProperties {
+  size_t size;
+  unsigned magic, version;
+  int rank, ranks, device, nvml_device;
+  bool has_device_api, has_multimem;
+  uint8_t gin_type;
+};
+
+// Programs ask before their first call of the device API, which brings the communicator with GIN. The question is not
+// collective, so a communicator of this rank alone answers for that one.
+Status add_coming_gin(const RealComm& real, ncclCommProperties_t* props) {
+  RealComm::Place alone{.device = real.place().device, .config = nullptr, .network = {real.place().network.with_gin}};
+  const Result<std::string> id = RealComm::create_id();
+  THESEUS_TRY(id.status());
+  const Result<std::unique_ptr<RealComm>> probe = RealComm::join(*id, std::move(alone), Deadline::never());
+  THESEUS_TRY(probe.status());
+  EarlyProperties told{};
+  std::memcpy(&told, props, sizeof told);
+  EarlyProperties with_gin = told;
+  THESEUS_TRY(nccl::call(*real_nccl()->library, "ncclCommQueryProperties", (*probe)->handle(), &with_gin));
+  told.gin_type = with_gin.gin_type;
+  told.has_device_api |= with_gin.has_device_api && with_gin.gin_type != 0;
+  std::memcpy(props, &told, sizeof told);
+  return (*probe)->destroy();
+}
+
 }  // namespace
 
 ncclTeam_t ncclTeamWorld(ncclComm_t comm) noexcept { return world_of("ncclTeamWorld", comm); }
@@ -96,8 +123,11 @@ ncclResult_t ncclCommQueryProperties(ncclComm_t comm, ncclCommProperties_t* prop
     const unsigned version = props->version;
     props->version = std::min(version, static_cast<unsigned>(real_nccl()->code));
     const auto result = ask_real_nccl<&RealNccl::ncclCommQueryProperties>(comm, props);
+    Status status = real_status(*real_nccl(), kFunction, result.value_or(ncclSuccess));
+    const RealComm& real = *communicator->real_nccl();
+    if (result && status.ok() && real.lacks_gin()) status = add_coming_gin(real, props);
     props->version = version;
-    if (result) return report(real_status(*real_nccl(), kFunction, *result));
+    if (result) return report(status);
   }
   ncclCommProperties_t filled = {};
   filled.rank = communicator->rank();

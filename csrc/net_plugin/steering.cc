@@ -57,7 +57,7 @@ Result<nccl::NetSurvey> survey_own_transport(const Process& process, const std::
   for (const std::string& feature : {unserved_feature(process), minor_unserved_feature(process, devices, release)}) {
     if (!feature.empty()) return Status::usage("the net plugin lacks " + feature);
   }
-  nccl::NetSurvey found{rdma.usable ? "IB" : "Socket", false, ""};
+  nccl::NetSurvey found{rdma.usable ? "IB" : "Socket", false, "", hides_gin(process, release)};
   if (!named.empty() && !nccl::is_word(named, found.network.c_str())) return Status::usage("NCCL_NET is " + named);
   for (int index = 0; index < devices.count(); ++index) {
     const Result<const Device*> each = devices.at(index);

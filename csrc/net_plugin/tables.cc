@@ -25,6 +25,9 @@ namespace theseus::nccl_net {
 namespace {
 
 constexpr size_t kMaxAdvertisedBytes = size_t{1} << 30;  // NCCL cuts longer transfers at this
+constexpr const char* kLostGin =
+    "GPU-initiated networking: a job that uses it needs `theseus run` without naming the plugin, or NCCL 2.29.7 or "
+    "newer; NCCL_GIN_ENABLE=0 drops this line";
 
 std::atomic<Logger> nccl_logger{nullptr};
 // After a successful init, one of these is set.
@@ -89,7 +92,9 @@ Code set_attributes(void* context, void* attributes) {
   return site->set_attributes(static_cast<Context*>(context)->of_site, attributes);
 }
 
+// NCCL 2.28.3 to 2.29.3 also call it after an init that has failed.
 Code finalize(void* context) {
+  if (context == nullptr) return Code::Success;
   void* const of_site = static_cast<Context*>(context)->of_site;
   delete static_cast<Context*>(context);
   const site::Plugin* const site = wrapped_plugin;
@@ -337,11 +342,14 @@ Status start_own_transport() {
   }
   const int release = release_of_nccl();
   static auto& devices = *new Devices(process->self, release);
-  for (const std::string& lost : {feature, minor_unserved_feature(*process, devices, release)}) {
+  const bool loses_gin = steering.role == Steering::Role::NamedByUser && hides_gin(*process, release) &&
+                         number_of_nccl("NCCL_GIN_ENABLE", 1) != 0;
+  const std::string gin = loses_gin ? kLostGin : "";
+  for (const std::string& lost : {feature, minor_unserved_feature(*process, devices, release), gin}) {
     if (!lost.empty()) warn_job_once("the net plugin runs without " + lost);
   }
   const char* const medium = process->uses_rdma() ? " over verbs" : " over TCP";
-  // NCCL would fail here, but jobs rely on `theseus run --net-plugin` to override the name.
+  // NCCL alone would fail here, but the user has asked for this plugin.
   if (!nccl_can_serve && !nccl::is_word(network, kPluginName)) {
     warn_process_once("NCCL_NET=" + network +
                       " names no network that works here, so the net plugin uses its own transport" + medium);
@@ -449,7 +457,9 @@ Code init_10(Logger logger, void* profiler) { return start<Plugin10>(logger, nul
 template <class Table>
 Code init_context(void** context, uint64_t communicator, CommunicatorConfig* config, Logger logger, void* profiler) {
   CommunicatorConfig for_site = config_for_site(class_in(config));
-  return start<Table>(logger, context, config, context, communicator, &for_site, logger, profiler);
+  const Code code = start<Table>(logger, context, config, context, communicator, &for_site, logger, profiler);
+  if (code != Code::Success) *context = nullptr;  // the site's plugin may have left its own there
+  return code;
 }
 
 template <class Properties, class Table = ContextPlugin<Properties>>

@@ -73,11 +73,6 @@ bool has_floating_lid(const verbs::Port& port) {
 }
 
 std::string unserved_in_release(const Devices& devices, int release) {
-  // Later releases start their own, whatever the net plugin is.
-  if (release >= 22807 && release < 22907 && number_of_nccl("NCCL_GIN_ENABLE", 1) != 0) {
-    return "GPU-initiated networking: a job that uses it needs NCCL 2.29.7 or newer, and NCCL_GIN_ENABLE=0 drops this "
-           "line";
-  }
   // Version 8 of the interface cannot fuse.
   for (int device = 0; release < 22600 && settings::ib_merge_nics() && device < devices.count(); ++device) {
     if ((*devices.at(device))->port > 1)
@@ -127,6 +122,11 @@ std::string minor_unserved_feature(const Process& process, const Devices& device
     }
   }
   return "";
+}
+
+// Later releases start their own, whatever the net plugin is.
+bool hides_gin(const Process& process, int release) {
+  return process.uses_rdma() && release >= 22807 && release < 22907;
 }
 
 void warn_job_once(const std::string& line) {

@@ -14,6 +14,8 @@ std::string unserved_feature(const Process& process);
 std::string unserved_by_ports(const Process& process);
 // The same for one that is no reason to leave the job to NCCL. `release`: NCCL's.
 std::string minor_unserved_feature(const Process& process, const Devices& devices, int release);
+// See nccl::NetSurvey::hides_gin.
+bool hides_gin(const Process& process, int release);
 
 // A numeric setting as NCCL reads it.
 long number_of_nccl(const char* name, long otherwise);

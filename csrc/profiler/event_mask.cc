@@ -7,9 +7,8 @@
 namespace theseus::profiler {
 namespace {
 
-// Up to 2.30, the proxy thread follows the kernels. It then spins for communicators inside a host too, can overflow in
-// a large all-to-all, and waits for ever if only some calls of a graph take a stamp. 2.31 gives each call after a
-// Broadcast the stamps of an earlier one. This is the first release that was seen to be right.
+// 2.31 gives each call after a Broadcast the stamps of an earlier one. This is the first release that was seen to be
+// right without a guard.
 constexpr int kFirstWithSoundStamps = 23207;
 // At an assumed 2.5 us for a launch's events, 2,000 launches a second take 0.5 % of the time.
 constexpr uint64_t kMostLaunches = 20'000;
@@ -24,9 +23,9 @@ EventMask& EventMask::instance() {
   return mask;
 }
 
-void EventMask::add(int* mask, int version, int hosts) {
+void EventMask::add(int* mask, int version, int hosts, bool is_guarded) {
   const std::lock_guard lock(mutex_);
-  if (version < kFirstWithSoundStamps) times_kernels_ = false;
+  if (version < kFirstWithSoundStamps && !is_guarded) times_kernels_ = false;
   if (hosts == 1) has_local_calls_ = true;
   masks_.insert(mask);
   publish();

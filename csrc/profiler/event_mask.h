@@ -15,7 +15,8 @@ class EventMask {
   static EventMask& instance();
 
   // For each communicator. `mask` is written until it is removed as often as it was added. `version`: NCCL's.
-  void add(int* mask, int version, int hosts);
+  // `is_guarded`: stop_timing() comes before each call that this release cannot time (drivers/nccl/stamp_guard.h).
+  void add(int* mask, int version, int hosts, bool is_guarded = false);
   void remove(int* mask);
 
   // Steps cost too much to follow them all, so their events rest for some periods after one with a sample. They then

@@ -12,6 +12,7 @@
 #include "drivers/nccl/one_rank_guard.h"
 #include "drivers/nccl/pat_guard.h"
 #include "drivers/nccl/plugin_library.h"
+#include "drivers/nccl/stamp_guard.h"
 #include "profiler/chain.h"
 #include "profiler/event_mask.h"
 #include "profiler/watcher.h"
@@ -113,7 +114,7 @@ Handle follow_call(Watched& watched, uint32_t slot, const AnyEvent& event) {
     case kGroup:
       EventMask::instance().count_launch(now_ns());
       watched.kernels().begin_launch();
-      return {};
+      return {kCall, 1, 0, 0};  // NCCL 2.27 tells of no call in a group whose handle is null
     case kCollective: {
       // Version 4 has no event for the call itself, and does not tell a graph's apart.
       const CollectiveEvent& task = event.collective;
@@ -143,17 +144,19 @@ template <class AnyEvent>
 
 // For each communicator, a thread of NCCL does nothing but look for stamps, with sleeps of 10 us. The last 64 keep
 // their values, so it may sleep longer, and an overwritten one errs by no more than the sleep. A site's profiler may
-// want its events at once.
-void relax_polling() {
+// want its events at once. In a release that needs the guard, it is the thread that also drives the network.
+void relax_polling(int release) {
   constexpr uint64_t kTimerSlackNs = 1'000'000;
   thread_local bool is_decided = false;
-  if (!std::exchange(is_decided, true) && Chain::in_use == nullptr) prctl(PR_SET_TIMERSLACK, kTimerSlackNs);
+  if (std::exchange(is_decided, true) || Chain::in_use != nullptr || nccl::stamps_need_guard(release)) return;
+  prctl(PR_SET_TIMERSLACK, kTimerSlackNs);
 }
 
 [[gnu::noinline]] void stop_channel(Handle handle, uint64_t stamp) {
-  relax_polling();
-  if (Watched* const watched = watched_in(handle.slot))
-    watched->kernels().stop_channel(handle.link - 1, stamp, now_ns());
+  Watched* const watched = watched_in(handle.slot);
+  if (watched == nullptr) return;
+  relax_polling(watched->identity().version);
+  watched->kernels().stop_channel(handle.link - 1, stamp, now_ns());
 }
 
 template <class AnyEvent>
@@ -206,9 +209,10 @@ Code init_5(void** context, uint64_t hash, int* mask, const char* name, int host
   return init_any(context, hash, mask, name, hosts, ranks, rank, log, nccl::version_at(log));
 }
 
-// It tells of no capture, so kernels are not timed whatever the release.
+// It tells of no capture, so kernels are timed only where the guard does.
 Code init_4(void** context, int* mask, const char* name, uint64_t hash, int hosts, int ranks, int rank, void* log) {
-  return init_any(context, hash, mask, name, hosts, ranks, rank, log, 0);
+  const int release = nccl::version_at(log);
+  return init_any(context, hash, mask, name, hosts, ranks, rank, log, nccl::stamps_need_guard(release) ? release : 0);
 }
 
 Code init_8(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log,

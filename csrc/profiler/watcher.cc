@@ -13,6 +13,7 @@
 #include "base/os/fork.h"
 #include "bootstrap/process_server.h"
 #include "drivers/cuda/real/program_gpus.h"
+#include "drivers/nccl/stamp_guard.h"
 #include "hot_swap/job_log.h"
 #include "profiler/event_mask.h"
 #include "profiler/meeting.h"
@@ -79,7 +80,10 @@ class Watcher {
     if (gpu_.empty()) gpu_ = std::move(gpu);
     begin_period(entry.since_ns);
     if (!may_time_kernels_) EventMask::instance().stop_timing();
-    EventMask::instance().add(mask, identity.version, identity.hosts);
+    const bool is_guarded = nccl::stamps_need_guard(identity.version) && knows_communicators();
+    if (is_guarded && EventMask::instance().times_kernels())
+      nccl::guard_stamps([] { EventMask::instance().stop_timing(); });
+    EventMask::instance().add(mask, identity.version, identity.hosts, is_guarded);
     watched_by_slot[slot] = entry.watched.get();
     return slot;
   }

@@ -258,10 +258,11 @@ Status Communicator::join_real_nccl(const std::vector<Communicator*>& communicat
   std::vector<EngineStart> starts;
   for (Communicator* communicator : communicators) {
     Impl& impl = *communicator->impl_;
-    if (impl.engines.nccl() != nullptr) continue;
+    if (impl.engines.nccl() != nullptr && !impl.engines.nccl()->comm().lacks_gin()) continue;
     starts.push_back({&impl.engines, [&impl, &on_any] {
                         bool here = false;
-                        Status status = run_alone(impl, "joining NCCL", [&] { return impl.engines.start_nccl(here); });
+                        Status status =
+                            run_alone(impl, "joining NCCL", [&] { return impl.engines.start_device_api(here); });
                         if (here) on_any = true;
                         return status;
                       }});
@@ -271,9 +272,9 @@ Status Communicator::join_real_nccl(const std::vector<Communicator*>& communicat
   return status;
 }
 
-void* Communicator::real_nccl() const {
+RealComm* Communicator::real_nccl() const {
   const NcclEngine* const engine = impl_->engines.nccl();
-  return engine == nullptr ? nullptr : engine->comm().handle();
+  return engine == nullptr ? nullptr : &engine->comm();
 }
 
 Status Communicator::with_real_nccl(const std::function<Status()>& use) {

@@ -28,6 +28,8 @@
 
 namespace theseus {
 
+class RealComm;
+
 class Communicator {
  public:
   struct Impl;  // csrc/runtime only
@@ -116,8 +118,8 @@ class Communicator {
   // ranks of a communicator that one thread drives must come in one call. Sets `unavailable` if a rank has no NCCL or
   // another version of it.
   static Status join_real_nccl(const std::vector<Communicator*>& communicators, bool& unavailable);
-  // Its ncclComm_t, or null.
-  void* real_nccl() const;
+  // Null until it has joined.
+  RealComm* real_nccl() const;
   // Runs `use` after the queued calls, with this rank's GPU as the thread's. There must be a real_nccl().
   Status with_real_nccl(const std::function<Status()>& use);
   // Waits until a non-blocking NCCL has done what it was asked.

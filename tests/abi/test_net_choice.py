@@ -223,6 +223,22 @@ def test_our_transport_runs_if_the_sites_is_unwanted_or_has_no_network(library: 
         assert (name, words in warning) == ("Theseus", True)
 
 
+@pytest.mark.parametrize("version", [11, 12])
+def test_finalize_may_follow_a_failed_init(library: str, tmp_path: Path, version: int) -> None:
+    """NCCL 2.28.3 to 2.29.3 do that. Here the site's plugin has left its context behind, and ours has declined."""
+    source = f"""static int init(void** context) {{ *context = (void*)8; return 2; }}
+    void* ncclNetPlugin_v{version}[22] = {{"Site", init}};"""
+    subprocess.run(["cc", "-shared", "-xc", "-", "-o", tmp_path / "site.so"], input=source, text=True, check=True)
+    found, _ = ask(
+        library,
+        TCP | {"THESEUS_NET_PLUGIN_NEXT": str(tmp_path / "site.so"), "NCCL_SOCKET_NTHREADS": "4"},
+        f"table, context = (c.c_void_p * 22).from_address(address('ncclNetPlugin_v{version}')), c.c_void_p()",
+        "init = c.CFUNCTYPE(c.c_int, *[c.c_void_p] * 5)(table[1])(c.addressof(context), 7, None, None, None)",
+        "print([init, c.CFUNCTYPE(c.c_int, c.c_void_p)(table[20])(context)])",
+    )
+    assert found == [INVALID_USAGE, 0]
+
+
 def test_the_other_tables_are_the_sites_own(library: str, site: dict) -> None:
     kinds = ["CollNetPlugin", "GinPlugin", "RmaPlugin", "TunerPlugin", "Profiler"]
     names = [f"nccl{kind}_v{version}" for kind in kinds for version in range(1, 20)]

@@ -17,6 +17,15 @@ def sum_ones(rank, comm, ranks):
     assert (data == ranks).all()
 
 
+def sums_with_a_restart(rank):
+    """As after destroy_process_group, the process has no communicator between its two."""
+    for _ in range(2):
+        comm = rank.join()
+        sum_ones(rank, comm, rank.ranks)
+        rank.meet()
+        rank.check(rank.nccl.ncclCommDestroy(comm))
+
+
 def sums_in_groups(rank, groups, late=None, splits=False, blocking=1, net_name=None):
     """Each group gets a communicator, and all groups so far then sum. Rank 0 is in all of them.
 

@@ -29,18 +29,23 @@ def on_last_rank(setting):
 
 
 class Hosts(Cluster):
-    def __init__(self, release, verdicts):
-        super().__init__(release, hosts=2, ranks_per_host=2, rate="50Mbit")
+    def __init__(self, release, verdicts, verbs=False):
+        super().__init__(release, hosts=2, ranks_per_host=2, rate="50Mbit", verbs=verbs)
         self.verdicts = verdicts
 
     def networks(self, groups, settings=None, launcher=PRELOADED, **arguments):
+        networks = self.networks_of("network_cases.sums_in_groups", settings, launcher, groups=groups, **arguments)
+        assert self.outcomes[0] == (settings or {}).get("NCCL_NET_PLUGIN", "")
+        return networks
+
+    def networks_of(self, case, settings=None, launcher=PRELOADED, **arguments):
         """Runs a job, and returns what NCCL says that each of rank 0's communicators uses."""
         logged = ["sh", "-c", 'NCCL_DEBUG=INFO NCCL_DEBUG_FILE=$FAKE_MACHINE/log$RANK exec "$@"', "sh", *launcher]
         unset = {"THESEUS_DEFAULT_AGENT": "", "THESEUS_NICS": ""}
         settings = PATH | unset | {"THESEUS_CHECK_DIR": str(self.verdicts)} | (settings or {})
-        self.start("real_nccl.network_cases.sums_in_groups", logged, settings, False, groups=groups, **arguments)
+        self.start(f"real_nccl.{case}", logged, settings, False, **arguments)
         try:
-            assert self.results()[0] == settings.get("NCCL_NET_PLUGIN", "")
+            self.outcomes = self.results()
         finally:
             print(self.said())
         self.log = (self.folder / "log0").read_text()
@@ -153,11 +158,17 @@ def test_hermod_leaves_a_sites_plugin_on_a_single_nic_alone(hosts, tmp_path):
     assert re.search(f"{STAYS}.*only one NIC", hosts.said())
 
 
-@rare
-def test_a_sites_plugin_without_a_network_leaves_nccls_transport(hosts, tmp_path):
-    site = {"NCCL_NET_PLUGIN": build_sockets(tmp_path / "site.so", 12)}
-    assert hosts.networks([INSIDE, ACROSS], site) == ["Socket"] * 2
-    assert "THESEUS_NET_PLUGIN_NEXT=none" in hosts.said()
+def test_a_sites_plugin_without_a_network_leaves_nccls_transport(of_users, tmp_path):
+    site = {"NCCL_NET_PLUGIN": build_sockets(tmp_path / "site.so", 11 if of_users.version >= (2, 28) else 10)}
+    with Hosts(of_users, tmp_path / "verdicts") as hosts:
+        assert hosts.networks([INSIDE, ACROSS], site) == ["Socket"] * 2
+        assert "THESEUS_NET_PLUGIN_NEXT=none" in hosts.said()
+
+
+@pytest.mark.parametrize("settings", [{}, pytest.param({"NCCL_NET": "Theseus"}, marks=rare)], ids=["default", "named"])
+def test_the_plugin_outlives_the_last_communicator(of_users, tmp_path, settings):
+    with Hosts(of_users, tmp_path) as hosts:
+        assert hosts.networks_of("network_cases.sums_with_a_restart", settings) == ["Theseus"] * 2
 
 
 @rare

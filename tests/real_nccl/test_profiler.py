@@ -13,13 +13,13 @@ from real_nccl.jobs import PATH
 from real_nccl.site_setup import COLLECTIVES, build_plugins
 from theseus_py.testbed import missing
 
+pytestmark = pytest.mark.skipif(bool(missing()), reason="there is no testbed: install pyroute2 and run as root")
+
 COUNT = 1 << 19
 
 
 @pytest.fixture
 def cluster(newest):
-    if missing():
-        pytest.skip(f"{missing()[0]}: install pyroute2 and run as root")
     with Cluster(newest, hosts=3, ranks_per_host=2, rate="8mbit") as made:
         yield made
 
@@ -64,9 +64,19 @@ def test_diagnose_names_the_cause_under_stock_nccl(cluster, tmp_path, beside_the
 
 
 @pytest.mark.realtime
+@pytest.mark.exhaustive
+def test_diagnose_sees_the_calls_of_each_release(of_users):
+    with Cluster(of_users, hosts=2, ranks_per_host=2, rate="8mbit") as cluster:
+        cluster.start("benchmarks.rigs.loops.sums", WATCHED, count=1 << 14)
+        cluster.until(lambda: "step 3 took" in cluster.said())
+        (cluster.folder / "pause3").touch()
+        (finding,) = cluster.until(lambda: [each for each in findings(cluster) if each["ranks"]])
+    (culprit,) = finding["ranks"]
+    assert (finding["kind"], culprit["rank"], culprit["last_call"]["kind"]) == ("not_entered", 3, "AllReduce")
+
+
+@pytest.mark.realtime
 def test_a_slow_gpu_is_named_under_stock_nccl(newest):
-    if missing():
-        pytest.skip(f"{missing()[0]}: install pyroute2 and run as root")
     with Cluster(newest, hosts=1, ranks_per_host=3, rate=None) as cluster:
         cluster.start("benchmarks.rigs.loops.training", WATCHED, {"THESEUS_PROFILER_KERNELS": "1"}, broadcasts=3)
         (cluster.folder / "slow1").write_text("2")
@@ -75,6 +85,23 @@ def test_a_slow_gpu_is_named_under_stock_nccl(newest):
         (finding,) = findings(cluster)
     assert (finding["kind"], [each["rank"] for each in finding["ranks"]]) == ("late", [1])
     assert finding["share_waited"] < finding["share_waited_by_others"]
+
+
+@pytest.mark.realtime
+def test_a_slow_gpu_is_named_on_each_release_under_theseus(of_users):
+    with Cluster(of_users, hosts=1, ranks_per_host=3, rate=None) as cluster:
+        cluster.start("benchmarks.rigs.loops.training", UNDER_THESEUS, {"THESEUS_PROFILER_KERNELS": "on"}, broadcasts=3)
+        (cluster.folder / "slow1").write_text("2")
+        cluster.until(lambda: "persistently slower" in cluster.said(), 60)
+        assert "rank 1 on host host0 is persistently slower" in cluster.said()
+
+
+def test_stamps_end_before_the_calls_that_they_would_break(of_users):
+    """With stamps, NCCL 2.27 fails at the messages of two protocols in one group."""
+    with Cluster(of_users, hosts=2, ranks_per_host=2, rate=None) as cluster:
+        settings = PATH | {"THESEUS_PROFILER_KERNELS": "on", "NCCL_MAX_P2P_NCHANNELS": "1"}
+        cluster.start("real_nccl.cases.sums_around_calls_that_take_no_stamps", UNDER_THESEUS, settings)
+        cluster.results(120)
 
 
 @pytest.mark.realtime
@@ -94,8 +121,6 @@ def test_the_health_of_a_nic_follows_its_cap_under_theseus(cluster):
 @pytest.mark.realtime
 def test_sampled_steps_count_what_the_nic_carries(newest):
     """Sockets stand in for RDMA here, so the steps' times mean nothing."""
-    if missing():
-        pytest.skip(f"{missing()[0]}: install pyroute2 and run as root")
     with Cluster(newest, hosts=2, ranks_per_host=1, rate=None) as cluster:
         cluster.start("benchmarks.rigs.loops.sums", UNDER_THESEUS, {"THESEUS_PROFILER_FLOWS": "steps"}, count=1 << 16)
 
@@ -107,8 +132,6 @@ def test_sampled_steps_count_what_the_nic_carries(newest):
 
 
 def test_a_job_whose_hosts_cannot_meet_goes_on_with_a_warning(newest):
-    if missing():
-        pytest.skip(f"{missing()[0]}: install pyroute2 and run as root")
     with Cluster(newest, hosts=2, ranks_per_host=1, rate=None) as cluster:
         cluster.start("real_nccl.cases.sums_and_messages", WATCHED, PATH | {"THESEUS_PROFILER_ROOT": "10.77.255.1"})
         cluster.results()

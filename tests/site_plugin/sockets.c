@@ -340,6 +340,7 @@ static int test(Request* request, int* done, int* sizes) {
 }
 
 static int finalize(void* context) {
+  if (context == NULL) return 0;  // NCCL 2.28 calls it after a failed init too
   CHECK_CONTEXT;
   return 0;
 }
@@ -356,11 +357,12 @@ static int init(void** context, uint64_t communicator, int* config) {
                              close_end,     NULL,       NULL,         NULL,       finalize};
   memcpy(&NAMED(ncclNetPlugin, VERSION)[2], functions, sizeof functions);
   if (getenv("SITE_FUSES") != NULL) NAMED(ncclNetPlugin, VERSION)[19] = fuse_two;
-  if (VERSION >= 11) *context = names;
   if (VERSION >= 11) site_class = *config;
   struct ifaddrs* all = NULL;
+  if (getenv("SITE_NICS") == NULL) return kSystemError;
+  if (VERSION >= 11) *context = names;  // not before: NCCL 2.28 would give it to its own transport's finalize
   if (count > 0) return 0;
-  if (getenv("SITE_NICS") == NULL || getifaddrs(&all) != 0) return kSystemError;
+  if (getifaddrs(&all) != 0) return kSystemError;
   for (char* list = strdup(getenv("SITE_NICS")); list != NULL; ++count) {
     names[count] = strsep(&list, ",");
     const struct ifaddrs* own = all;

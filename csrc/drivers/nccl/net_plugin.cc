@@ -27,9 +27,12 @@ const Result<NetPlugin*>& NetPlugin::get() {
 void NetPlugin::install(const NetSurvey& survey) {
   prepare(survey);
   override_setting("NCCL_NET_PLUGIN", beside_library(kNetPluginFile));
+  keep_net_plugin();
   // It would overrule each communicator's netName.
   if (!survey.wraps) override_setting("NCCL_NET", std::nullopt);
 }
+
+void keep_net_plugin() { override_setting("NCCL_NET_PLUGIN_REF_COUNT", "1"); }
 
 std::string beside_library(const std::string& name) {
   Dl_info own{};

@@ -18,6 +18,8 @@ struct NetSurvey {
   std::string network;   // that NCCL alone would use: IB, Socket, or the name of the site's plugin
   bool wraps = false;    // it is the site's
   std::string hardware;  // changes when the NICs or the site's plugin do
+  // NCCL has its GPU-initiated networking (GIN) and one-sided transfers only in communicators that use `network`.
+  bool hides_gin = false;
 };
 
 class NetPlugin {
@@ -45,6 +47,10 @@ class NetPlugin {
   ~NetPlugin() = default;
   virtual void prepare(const NetSurvey& survey) = 0;
 };
+
+// Before NCCL's first id or communicator. Its releases 2.28 and 2.29 would unload a net plugin with the last
+// communicator that uses it, and forget its name.
+void keep_net_plugin();
 
 // The path of a file in the folder of libtheseus.so.0.
 std::string beside_library(const std::string& name);

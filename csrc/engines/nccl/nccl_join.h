@@ -24,5 +24,7 @@ struct NcclJoin {
 Result<std::unique_ptr<RealComm>> join_real_nccl(RankControl& control, const NcclJoin& join,
                                                  std::unique_ptr<RealComm> derived, const Deadline& deadline,
                                                  bool& unavailable);
+// For a communicator that lacks_gin(): gives it its second one, on all ranks or on none.
+Status join_for_gin(RankControl& control, const NcclJoin& join, RealComm& comm, const Deadline& deadline);
 
 }  // namespace theseus

@@ -14,6 +14,7 @@
 #include "drivers/cuda/real/program_gpus.h"
 #include "drivers/cuda/real/real.h"
 #include "drivers/nccl/one_rank_guard.h"
+#include "drivers/nccl/stamp_guard.h"
 #include "engines/nccl/nccl_config.h"
 #include "transport/peer.h"
 
@@ -163,6 +164,9 @@ Status RealComm::submit(const nccl::Call& call, const ResolvedOp& op) {
   void* const comm = handle();
   if (comm == nullptr) return real_comm_ended();
   THESEUS_TRY(check_family());
+  if (nccl::guards_stamps() && (nccl::runs_as_transfers(call.collective) || may_be_captured(call.stream))) {
+    nccl::end_stamps();
+  }
   const nccl::Library& library = real_library();
   if (!nccl::has_function(library, call.collective)) return submit_as_transfers(comm, call);
   nccl::Call resolved = call;
@@ -179,6 +183,12 @@ Status RealComm::submit(const nccl::Call& call, const ResolvedOp& op) {
   const Status ran = run();
   const Status destroyed = nccl::call(library, "ncclRedOpDestroy", resolved.op, comm);
   return ran.ok() ? destroyed : ran;
+}
+
+bool RealComm::may_be_captured(void* stream) const {
+  if (place_.device < 0) return true;
+  const Result<cuda::Capture> capture = (*nccl_driver())->capture(place_.device, static_cast<cuda::Stream>(stream));
+  return !capture.ok() || capture->state != cuda::Capture::State::None;
 }
 
 // AllToAll, Gather and Scatter, before NCCL 2.28.
@@ -263,7 +273,15 @@ Status RealComm::submit_group(std::span<const Submission> calls, const std::func
 
 // NCCL_COMM_BLOCKING=0 makes NCCL's communicator non-blocking even if the caller's is not.
 Status RealComm::settle(const std::function<Status()>& check) {
-  return place_.blocking && settings::comm_blocking() ? Status() : await(check);
+  if (place_.blocking && settings::comm_blocking()) return {};
+  if (RealComm* const gin = gin_) THESEUS_TRY(gin->await(check));
+  return await(check);
+}
+
+void RealComm::add_gin(std::unique_ptr<RealComm> second) {
+  owned_gin_ = std::move(second);
+  gin_ = owned_gin_.get();
+  if (handle() == nullptr) owned_gin_->begin_abort();
 }
 
 Status RealComm::check_family() const {
@@ -275,6 +293,7 @@ Status RealComm::check_family() const {
 Status RealComm::async_error() {
   if (handle() == nullptr) return {};
   THESEUS_TRY(check_family());
+  if (RealComm* const gin = gin_) THESEUS_TRY(gin->async_error());
   return state();
 }
 
@@ -296,11 +315,13 @@ uint64_t RealComm::memory_statistic(int which) {
 }
 
 Status RealComm::finalize() {
+  if (RealComm* const gin = gin_) THESEUS_TRY(gin->finalize());
   THESEUS_TRY(call_if_known("ncclCommFinalize"));
   return settle();
 }
 
 Status RealComm::destroy() {
+  if (RealComm* const gin = gin_) THESEUS_TRY(gin->destroy());
   std::unique_lock lock(mutex_);
   void* const comm = std::exchange(handle_, nullptr);
   lock.unlock();
@@ -310,6 +331,7 @@ Status RealComm::destroy() {
 
 void RealComm::begin_abort() {
   const std::lock_guard lock(mutex_);
+  if (RealComm* const gin = gin_) gin->begin_abort();
   if (handle_ == nullptr) return;
   family_aborted_->store(true);
   aborting_ = std::thread([device = place_.device, comm = std::exchange(handle_, nullptr)] {
@@ -322,6 +344,11 @@ void RealComm::begin_abort() {
 void* RealComm::handle() {
   const std::lock_guard lock(mutex_);
   return handle_;
+}
+
+void* RealComm::device_handle() {
+  RealComm* const gin = gin_;
+  return gin == nullptr ? handle() : gin->handle();
 }
 
 }  // namespace theseus

@@ -33,8 +33,9 @@ class RealComm {
   // Rank 0 makes it, and all ranks pass it to join().
   static Result<std::string> create_id();
   struct Network {
-    std::string name;      // for the config's netName; empty: the program's
-    bool is_ours = false;  // the net plugin, which can give each call its priority
+    std::string name;           // for the config's netName; empty: the program's
+    bool is_ours = false;       // the net plugin, which can give each call its priority
+    std::string with_gin = {};  // NCCL's own network, if only that has GIN (nccl::NetSurvey::hides_gin)
   };
   struct Place {
     int ranks = 1;
@@ -89,6 +90,9 @@ class RealComm {
     activity_ = std::make_unique<NcclActivity>(driver, place_.device, always);
   }
   NcclActivity* activity() const { return activity_.get(); }
+  // The device API and one-sided transfers then run on a second communicator of the same ranks, whose network is
+  // Network::with_gin. It is made at their first use, and ends with this one.
+  void add_gin(std::unique_ptr<RealComm> second);
   // Collective. These do nothing before NCCL 2.29.
   Status suspend();
   Status resume();
@@ -105,6 +109,10 @@ class RealComm {
   const Place& place() const { return place_; }
   // The ncclComm_t; null once it has ended.
   void* handle();
+  // The one for the device API and one-sided transfers.
+  void* device_handle();
+  // Whether these need add_gin() first.
+  bool lacks_gin() const { return !place_.network.with_gin.empty() && gin_ == nullptr; }
 
  private:
   RealComm(Place place, void* handle) : place_(std::move(place)), handle_(handle) {}
@@ -116,6 +124,7 @@ class RealComm {
   template <class... Arguments>
   Status call_if_known(const char* function, Arguments... arguments);
   Status submit_as_transfers(void* comm, const nccl::Call& call) const;
+  bool may_be_captured(void* stream) const;
 
   const Place place_;
   nccl::PatGuard pat_guard_ = nccl::PatGuard::None;
@@ -123,6 +132,8 @@ class RealComm {
   std::deque<void*> children_;  // the handles that NCCL has derived
   // Communicators that share connections also share NCCL's abort flag, which makes all their kernels end early.
   std::shared_ptr<std::atomic<bool>> family_aborted_ = std::make_shared<std::atomic<bool>>(false);
+  std::unique_ptr<RealComm> owned_gin_;
+  std::atomic<RealComm*> gin_{nullptr};
   std::mutex mutex_;  // guards the two below
   void* handle_;
   std::thread aborting_;

@@ -42,6 +42,8 @@ class EngineSet {
   Status start_for(const CheckedCall& call);
   // Joins the real NCCL unless that is done. `unavailable`: see join_real_nccl().
   Status start_nccl(bool& unavailable);
+  // The same, with all that NCCL's device API needs.
+  Status start_device_api(bool& unavailable);
   // Whether a child can share the real NCCL's connections, and the call that does it. Its start() takes the result.
   bool can_share_nccl() const;
   void derive_nccl(EngineSet& child, const RealComm::Members& members, const Deadline& deadline);

@@ -269,6 +269,12 @@ Status EngineSet::start_nccl(bool& unavailable) {
   return joined.status();
 }
 
+Status EngineSet::start_device_api(bool& unavailable) {
+  THESEUS_TRY(start_nccl(unavailable));
+  if (!nccl()->comm().lacks_gin()) return {};
+  return join_for_gin(shared_.control, nccl_join(), nccl()->comm(), shared_.state.until_failed(join_deadline(config_)));
+}
+
 // A library that does not start leaves a blocking communicator usable on host memory. Any other error fails it.
 Status EngineSet::start_gpu() {
   Team& second = teams_[1];

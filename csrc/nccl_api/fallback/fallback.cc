@@ -17,9 +17,6 @@ struct Queued {
 };
 thread_local std::vector<Queued> queued;
 
-// A non-blocking communicator is settled afterwards.
-Status unless_in_progress(Status status) { return status.code() == Code::InProgress ? Status() : std::move(status); }
-
 Status submit_to_nccl(Communicator& communicator, const FallbackCall& call) {
   const ncclComm_t real_comm = real_comm_of(communicator);
   // It cannot be joined now, because some ranks may never make this call.

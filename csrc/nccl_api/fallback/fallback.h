@@ -4,6 +4,7 @@
 
 #include <functional>
 
+#include "engines/nccl/real_comm.h"
 #include "nccl_api/fallback/real_nccl.h"
 #include "nccl_api/groups.h"
 #include "nccl_api/include/nccl.h"
@@ -13,8 +14,17 @@ namespace theseus::nccl_api {
 
 // Null if the communicator has not joined the real NCCL. The handle never leaves nccl_api.
 inline ncclComm_t real_comm_of(const Communicator& communicator) {
-  return static_cast<ncclComm_t>(communicator.real_nccl());
+  RealComm* const real = communicator.real_nccl();
+  return real == nullptr ? nullptr : static_cast<ncclComm_t>(real->device_handle());
 }
+// The one that runs the collectives. It is the same, unless RealComm::add_gin() has added a second.
+inline ncclComm_t real_comm_of_collectives(const Communicator& communicator) {
+  RealComm* const real = communicator.real_nccl();
+  return real == nullptr ? nullptr : static_cast<ncclComm_t>(real->handle());
+}
+
+// A non-blocking communicator is settled afterwards.
+inline Status unless_in_progress(const Status& status) { return status.code() == Code::InProgress ? Status() : status; }
 
 struct FallbackCall {
   const char* function;

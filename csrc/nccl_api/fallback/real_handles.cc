@@ -7,15 +7,21 @@ RealHandles& RealHandles::all() {
   return *table;
 }
 
-void RealHandles::add_window(ncclWindow_t window, const Communicator* communicator) {
+void RealHandles::add_window(ncclWindow_t window, const Communicator* communicator, ncclWindow_t of_collectives) {
   const std::lock_guard lock(mutex_);
-  windows_[window] = communicator;
+  windows_[window] = {communicator, of_collectives};
+}
+
+ncclWindow_t RealHandles::window_of_collectives(ncclWindow_t window) {
+  const std::lock_guard lock(mutex_);
+  const auto found = windows_.find(window);
+  return found == windows_.end() ? nullptr : found->second.of_collectives;
 }
 
 const Communicator* RealHandles::owner(ncclWindow_t window) {
   const std::lock_guard lock(mutex_);
   const auto found = windows_.find(window);
-  return found == windows_.end() ? nullptr : found->second;
+  return found == windows_.end() ? nullptr : found->second.owner;
 }
 
 void RealHandles::remove_window(ncclWindow_t window) {
@@ -48,7 +54,7 @@ bool RealHandles::take_memory(void* memory) {
 
 void RealHandles::forget(const Communicator* communicator) {
   const std::lock_guard lock(mutex_);
-  std::erase_if(windows_, [communicator](const auto& entry) { return entry.second == communicator; });
+  std::erase_if(windows_, [communicator](const auto& entry) { return entry.second.owner == communicator; });
   device_communicators_.erase(communicator);
 }
 

@@ -15,7 +15,9 @@ class RealHandles {
  public:
   static RealHandles& all();
 
-  void add_window(ncclWindow_t window, const Communicator* communicator);
+  // `of_collectives`: the same memory's window on real_comm_of_collectives(), if that is another communicator.
+  void add_window(ncclWindow_t window, const Communicator* communicator, ncclWindow_t of_collectives);
+  ncclWindow_t window_of_collectives(ncclWindow_t window);
   // The communicator whose NCCL communicator made the window; null if the real NCCL made no such window.
   const Communicator* owner(ncclWindow_t window);
   void remove_window(ncclWindow_t window);
@@ -32,8 +34,13 @@ class RealHandles {
   void forget(const Communicator* communicator);
 
  private:
+  struct Window {
+    const Communicator* owner;
+    ncclWindow_t of_collectives;
+  };
+
   std::mutex mutex_;
-  std::unordered_map<ncclWindow_t, const Communicator*> windows_;
+  std::unordered_map<ncclWindow_t, Window> windows_;
   std::unordered_map<const Communicator*, int> device_communicators_;
   std::unordered_set<void*> memory_;
 };

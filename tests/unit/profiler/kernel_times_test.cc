@@ -87,6 +87,18 @@ TEST(EventMask, KernelsAreNotTimedWhereThatCouldHarm) {
   EXPECT_FALSE(times(23207, false, 100'000));
 }
 
+TEST(EventMask, AnOlderReleaseTimesKernelsOnlyBehindTheGuard) {
+  for (const bool is_guarded : {false, true}) {
+    EventMask events;
+    int mask = 0;
+    events.add(&mask, 22809, 2, is_guarded);
+    EXPECT_EQ((mask & kKernelChannel) != 0, is_guarded);
+    events.stop_timing();
+    events.add(&mask, 22809, 2, is_guarded);
+    EXPECT_FALSE(mask & kKernelChannel);
+  }
+}
+
 TEST(EventMask, OnlyGraphsBetweenHostsGetStamps) {
   for (const int hosts : {1, 2}) {
     EventMask events;

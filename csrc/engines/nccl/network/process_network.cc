@@ -71,6 +71,7 @@ ProcessNetwork::ProcessNetwork()
   if (!is_named_by_user_) return;
   obstacle_ = Status::usage("NCCL_NET or NCCL_NET_PLUGIN names the net plugin, which all ranks must then do");
   note_net_plugin_in_use();
+  nccl::keep_net_plugin();
   if (nccl_would_load_ours()) return;
   nccl::override_setting("NCCL_NET_PLUGIN", nccl::beside_library(nccl::kNetPluginFile));
 }
@@ -106,7 +107,9 @@ RealComm::Network ProcessNetwork::with_plugin(const CommId& id) {
   install();
   (*nccl::NetPlugin::get())->wrap_connections(obstacle_.ok());
   note_net_plugin_in_use();
-  return survey_.has_value() && survey_->wraps ? RealComm::Network() : RealComm::Network{nccl::kPluginName, true};
+  const nccl::NetSurvey survey = survey_.value_or(nccl::NetSurvey());
+  if (survey.wraps) return {};
+  return {nccl::kPluginName, true, survey.hides_gin ? survey.network : ""};
 }
 
 RealComm::Network ProcessNetwork::without_plugin(const CommId& id, const std::string& why,
