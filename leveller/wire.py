@@ -127,7 +127,7 @@ class Ask(msgspec.Struct, tag="ask", frozen=True):
 class Levels(msgspec.Struct, tag="levels", frozen=True):
     """`levels` of the flows of the host's report `number`, job by job in its order, each from 0 to `count` - 1.
 
-    first: the jobs that no other can delay; an earlier release's controller sends only `profiling`
+    first: the jobs that no other can delay
     rivals: how many other jobs a job meets, if any
     suspended: the levels are off, and what a job loses meanwhile is not to be repaid
     quiet: the jobs that have sent nothing from any host for longer than a step
@@ -137,7 +137,7 @@ class Levels(msgspec.Struct, tag="levels", frozen=True):
     count: Annotated[int, msgspec.Meta(ge=1, le=64)]
     levels: Annotated[list[Annotated[int, msgspec.Meta(ge=0, le=63)]], msgspec.Meta(max_length=MOST_FLOWS)]
     profiling: Annotated[list[Name], msgspec.Meta(max_length=MOST_JOBS)] = []
-    first: Annotated[list[Name], msgspec.Meta(max_length=MOST_JOBS)] | None = None
+    first: Annotated[list[Name], msgspec.Meta(max_length=MOST_JOBS)] = []
     rivals: Annotated[dict[Name, Count], msgspec.Meta(max_length=MOST_JOBS)] = {}
     suspended: bool = False
     quiet: Annotated[list[Name], msgspec.Meta(max_length=MOST_JOBS)] = []

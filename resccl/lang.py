@@ -20,6 +20,7 @@ import sys
 from array import array
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from enum import IntEnum
 from types import FrameType
 from typing import Any, NoReturn
 
@@ -29,7 +30,6 @@ from numpy.typing import ArrayLike, NDArray
 from resccl.check import Fault, find_fault
 from resccl.collectives import ChunkSpace, check_transfers
 from resccl.errors import AlgorithmError
-from theseus_common.aliases import IntEnum
 from theseus_common.collectives import PLANNED, collective_named
 
 _COLUMNS = ("src", "dst", "step", "chunk", "op", "rail")

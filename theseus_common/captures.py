@@ -31,7 +31,7 @@ def announce_captures() -> None:
 
     @functools.wraps(begin)
     def capture_begin(*arguments: Any, **options: Any) -> Any:
-        with contextlib.suppress(OSError, AttributeError):  # not loaded, or an earlier release
+        with contextlib.suppress(OSError):  # not loaded
             ctypes.CDLL("libnccl-profiler-theseus.so", os.RTLD_NOLOAD).theseusProfilerExpectCapture()
         return begin(*arguments, **options)
 

@@ -116,7 +116,7 @@ class Steps:
         """Shows the count to the host's agent. Returns whether this process has had a communicator."""
         if self._set_steps is None and time.monotonic() >= self._retry_at:
             self._retry_at = time.monotonic() + _RETRY_SECONDS
-            with contextlib.suppress(OSError, AttributeError):  # not loaded, or an earlier release
+            with contextlib.suppress(OSError):  # not loaded
                 self._set_steps = ctypes.PyDLL("libtheseus.so.0", os.RTLD_NOLOAD).theseus_set_steps
         return self._set_steps is not None and bool(self._set_steps(ctypes.c_uint64(self.count)))
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import importlib
+from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
-from theseus_common.aliases import IntEnum
 from theseus_common.collectives import COLLECTIVES, collective_named
 from theseus_py.errors import InvalidArgument
 

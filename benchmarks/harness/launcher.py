@@ -19,11 +19,10 @@ def benchmarks() -> dict[str, str]:
 
 
 def main() -> int:
-    """Runs the benchmark that the first argument names, or the one that the program is named after."""
+    """Runs the benchmark that the first argument names."""
     known = benchmarks()
-    if Path(sys.argv[0]).stem == "__main__":
-        del sys.argv[0]
-    name = Path(sys.argv[0]).stem if sys.argv else "--help"
+    del sys.argv[0]
+    name = sys.argv[0] if sys.argv else "--help"
     if name in known:
         status: int = importlib.import_module(known[name]).main()
         return status

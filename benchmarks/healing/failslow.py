@@ -69,8 +69,8 @@ def arguments() -> argparse.Namespace:
     made.add_argument("--rounds", type=int, help="5 if not given; with --quick 2, and 1 of training")
     made.add_argument("--fractions", type=float, nargs="+", metavar="P", help="what is left of one NIC")
     made.add_argument("--single", action="store_true", help="leave out the rows with several slow NICs, and recovery")
-    names, old_names = [each.name for each in known_variants()], {"first aid": "failover"}
-    made.add_argument("--variants", nargs="+", metavar="NAME", choices=names, type=lambda x: old_names.get(x, x))
+    names = [each.name for each in known_variants()]
+    made.add_argument("--variants", nargs="+", metavar="NAME", choices=names)
     made.add_argument("--collectives", nargs="+", choices=COLLECTIVES, default=list(COLLECTIVES))
     made.add_argument("--png", type=Path, metavar="FILE", help="also draw the slowdowns")
     made.add_argument("--training", action="store_true", help="instead, iterations of a DDP training run")

@@ -182,8 +182,7 @@ class AgentJobs:
         return self._jobs[name]
 
     def _take_standing(self, levels: Levels, now: float) -> None:
-        profiled, first = set(levels.profiling), set(levels.profiling if levels.first is None else levels.first)
-        quiet = set(levels.quiet)
+        profiled, first, quiet = set(levels.profiling), set(levels.first), set(levels.quiet)
         for name, job in self._jobs.items():
             job.profiled = name in profiled
             job.record().set_first(now, is_first=name in first)

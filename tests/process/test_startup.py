@@ -18,6 +18,7 @@ from process.agents import WAIT_LIMIT, eventually
 
 from theseus_py import AGENT_COMMAND
 from theseus_py.agent.client import find
+from theseus_py.agent.raft.members import Members
 from theseus_py.spawn import free_port
 
 Rank = subprocess.Popen[str]
@@ -191,7 +192,7 @@ def test_a_job_shows_no_secret_and_listens_only_on_its_interfaces(start: Start, 
     }
     ranks = [start("by_launcher", rank, **settings) for rank in range(2)]
     members = eventually(lambda: next(tmp_path.glob("state/*/*/members.json"), None), "the agent knows its members")
-    agent_secret = bytes.fromhex(json.loads(members.read_text())["secret"])
+    agent_secret = Members.from_saved(json.loads(members.read_text())).secret
 
     def reported() -> dict[str, object] | None:
         with contextlib.ExitStack() as stack:

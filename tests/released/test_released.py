@@ -1,11 +1,10 @@
-"""The two promises: programs written against a release keep working, and the files that it stored still open.
+"""The files that a release stored still open.
 
-Each folder here is a released commit: its interface (interface.py), and files that its own build wrote or read.
+Each folder here is a released commit, with files that its own build wrote or read.
 The tuning file is opened in tests/process/test_tuner.py, and the record in tests/unit/python/test_record_file.py.
 """
 
 import json
-import runpy
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -16,44 +15,13 @@ import pytest
 
 import resccl
 import theseus_py
-from benchmarks.harness.launcher import benchmarks
 from leveller.agent.config import read_config
 from leveller.core.model import FiveTuple
 from leveller.probe.topology import TopologyFile
 from resccl import fabric
 
 HERE = Path(__file__).parent
-RELEASES = FIRST, SECOND, THIRD = HERE / "66eb53f", HERE / "b0018f6", HERE / "f63a826"
-
-
-def accepts(now, then):
-    """Whether every call that fitted the parameters `then` fits the parameters `now`."""
-    names = [each.strip("*=") for each in now]
-    positional = [each.strip("=") for each in then if each[0] != "*"]
-    required = {each.strip("*") for each in then if each[-1] != "="}
-    return (
-        [each.strip("=") for each in now[: len(positional)]] == positional
-        and all(each.strip("*=") in names for each in then)
-        and all(each[-1] == "=" or each.strip("*") in required for each in now)
-    )
-
-
-@pytest.mark.parametrize(
-    ("now", "expected"),
-    [("a b= *c= *d=", True), ("a= b= c=", True), ("b= a *c=", False), ("a b *c=", False), ("a b=", False)],
-)
-def test_the_comparison_of_parameters(now, expected):
-    assert accepts(now.split(), ["a", "b=", "*c="]) == expected
-
-
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
-def test_every_name_flag_symbol_and_setting_is_still_there(release):
-    pytest.importorskip("torch", reason="torch is missing: pip install torch")
-    offered = runpy.run_path(str(HERE / "interface.py"))["offered"]()
-    promises = [line.split() for line in (release / "interface.txt").read_text().splitlines()]
-    assert len(promises) > 900
-    broken = [name for name, *parameters in promises if name not in offered or not accepts(offered[name], parameters)]
-    assert broken == []
+FIRST, SECOND, THIRD = HERE / "66eb53f", HERE / "b0018f6", HERE / "f63a826"
 
 
 @pytest.mark.parametrize("name", ["allreduce.plan", "allreduce.json"])
@@ -101,13 +69,6 @@ def test_a_cluster_file_of_version_2_keeps_its_domains_and_rails():
     assert cluster.domains == ((0, 1, 2), (3, 4, 5))
     assert [cluster.leaf_of(5, nic) for nic in range(2)] == [0, 1]
     assert [cluster.route(0, peer).speed for peer in (1, 4, 6)] == [900e9, 900e9, 25e9]
-
-
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
-def test_every_benchmark_script_is_still_there(release):
-    scripts = (release / "benchmarks.txt").read_text().split()
-    assert scripts and set(scripts) <= set(benchmarks())
-    assert [name for name in scripts if not (HERE.parents[1] / "benchmarks" / f"{name}.py").exists()] == []
 
 
 def test_a_stored_scenario_gives_the_same_rates():

@@ -181,28 +181,6 @@ def test_generated_pages_are_fresh(tmp_path: Path) -> None:
     assert [name for name, text in fresh.items() if (REFERENCE / name).read_text() != text] == []
 
 
-def test_the_references_cover_the_released_interface() -> None:
-    """Every released command, option, C function and top-level Python name is on its reference page."""
-    commands = dict(
-        re.findall(r"^###? ([^\n]+)\n(.*?)(?=^##|\Z)", (REFERENCE / "commands.md").read_text(), re.M | re.S)
-    )
-    lines = [
-        line for file in (ROOT / "tests" / "released").glob("*/interface.txt") for line in file.read_text().splitlines()
-    ]
-    names = {line.split()[0] for line in lines}
-    assert len(names) > 500
-    missing = []
-    for name in sorted(names):
-        if option := re.fullmatch(r"([\w:]+):(--[\w-]+)", name):
-            found = option[2] in commands[option[1].replace(":", " ")]
-        elif python := re.fullmatch(r"(\w+)\.(\w+)", name):
-            found = f"### {python[2]}\n" in (REFERENCE / "python" / f"{python[1]}.md").read_text()
-        else:
-            found = not re.fullmatch(r"theseus[A-Z]\w+", name) or f" {name}(" in (REFERENCE / "c-api.md").read_text()
-        missing += [] if found else [name]
-    assert missing == []
-
-
 def test_generated_pages_leave_nothing_out() -> None:
     """Each row of the tables is a row of its page, counted without the generator's own reading."""
     counts = {

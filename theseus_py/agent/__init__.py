@@ -13,16 +13,3 @@ this package runs inside the agent:
 
 A rank's collectives never wait for the agent.
 """
-
-from theseus_common.aliases import alias_modules
-
-# Release 0.1.0 had these modules directly in this package.
-_MOVED = {
-    "ipc": "absence reports server standing wire",
-    "peers": "bodies channel exchange probe traffic",
-    "raft": "job journal members proposals raft_wire recovery replica verify",
-    "monitors": "flows healing",
-}
-alias_modules(
-    {f"{__name__}.{name}": f"{__name__}.{folder}.{name}" for folder, names in _MOVED.items() for name in names.split()}
-)

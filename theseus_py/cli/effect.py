@@ -40,8 +40,6 @@ def await_effect(agent: AgentConnection, schedule: str | None = None) -> str:
     Raises Failure if the ranks do not follow the log.
     """
     status = agent.status()
-    if "following" not in status:
-        return "; its agent is of an older release, which does not tell whether the ranks have taken it"
     position, deadline = status["position"], time.monotonic() + _TAKE_SECONDS
     while awaited := _awaited(status, position, schedule):
         if time.monotonic() > deadline:

@@ -158,7 +158,7 @@ def show_schedules(schedules: list[dict[str, Any]], *, with_healing: bool) -> No
     """Prints schedules, and why some cannot run."""
     _show_table_of(schedules, with_healing=with_healing)
     for each in schedules:
-        _show_trouble(f"schedule '{each['name']}' cannot run:", each.get("problem", ""))
+        _show_trouble(f"schedule '{each['name']}' cannot run:", each["problem"])
 
 
 def summary_of(found: dict[str, Any]) -> str:

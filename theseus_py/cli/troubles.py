@@ -1,4 +1,4 @@
-"""How `theseus status` and `theseus top` say what is wrong with a job. Older agents lack some keys of the status."""
+"""How `theseus status` and `theseus top` say what is wrong with a job."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 def host_name(status: dict[str, Any], host: str) -> str:
     """Returns the name of a member."""
-    return str(status.get("host_names", {}).get(host, host))
+    return str(status["host_names"].get(host, host))
 
 
 def trouble_line(label: str, text: str) -> Text:
@@ -35,14 +35,14 @@ def trouble_lines(status: dict[str, Any], most: int | None = None, *, of_job: bo
 
 def event_lines(status: dict[str, Any], most: int | None) -> list[Text]:
     """Returns the job's last events."""
-    return [styled((f"  {event['text']}", "dim")) for event in status.get("events", [])[-(most or 0) :]]
+    return [styled((f"  {event['text']}", "dim")) for event in status["events"][-(most or 0) :]]
 
 
 def _of_agent(status: dict[str, Any]) -> Iterator[tuple[str, str]]:
     yield "frozen:", status["frozen"]
-    yield "no healing:", status.get("healing_lost", "")
-    yield from (("warning:", each) for each in status.get("warnings", ()))
-    if problem := status.get("record_problem"):
+    yield "no healing:", status["healing_lost"]
+    yield from (("warning:", each) for each in status["warnings"])
+    if problem := status["record_problem"]:
         yield "no record:", f"{problem}; set THESEUS_RECORD_DIR"
 
 
@@ -50,12 +50,9 @@ def findings_of(status: dict[str, Any]) -> list[Finding]:
     """Returns the job's list."""
     import msgspec
 
-    from theseus_py.diagnosis.network import listed_of
     from theseus_py.finding import Finding
 
-    if "findings" in status:
-        return msgspec.convert(status["findings"], list[Finding])
-    return listed_of(status.get("monitor") or {})
+    return msgspec.convert(status["findings"], list[Finding])
 
 
 def note_lines(status: dict[str, Any], most: int | None) -> list[Text]:
@@ -67,11 +64,11 @@ def _of_job(status: dict[str, Any]) -> Iterator[tuple[str, str]]:
     for each in findings_of(status):
         if each.needs_attention:
             yield "waiting:" if each.severity == "note" else f"{each.severity}:", each.text
-    counts = status.get("event_counts", {})
+    counts = status["event_counts"]
     if (missing := counts.get("lost", 0) - counts.get("joined", 0)) > 0:
         yield "lost ranks:", f"{missing} without a replacement"
     for each in status["schedules"]:
-        yield f"schedule '{each['name']}' cannot run:", each.get("problem", "")
+        yield f"schedule '{each['name']}' cannot run:", each["problem"]
 
 
 def _of_ranks(status: dict[str, Any]) -> Iterator[tuple[str, str]]:

@@ -15,7 +15,6 @@ the testbed, and everything disappears when it exits.
 
 from __future__ import annotations
 
-from theseus_common.aliases import alias_modules
 from theseus_py.testbed.bed import Testbed, missing
 from theseus_py.testbed.client import HostProcess
 from theseus_py.testbed.errors import TestbedError
@@ -23,5 +22,3 @@ from theseus_py.testbed.job import Job, JobFailed
 from theseus_py.testbed.shape import Shape, Traffic, parse_rate
 
 __all__ = ["HostProcess", "Job", "JobFailed", "Shape", "Testbed", "TestbedError", "Traffic", "missing", "parse_rate"]
-
-alias_modules({f"{__name__}.keeper": f"{__name__}.daemon"})

@@ -5,12 +5,14 @@ from __future__ import annotations
 import io
 from typing import Any
 
+import msgspec
 import pytest
 from rich.console import Console
 
 from theseus_common.units import format_duration, format_size
 from theseus_py.cli import status
 from theseus_py.cli.top import Rates, picture
+from theseus_py.diagnosis.network import listed_of
 
 STATUS: dict[str, Any] = {
     "job": "train",
@@ -23,6 +25,11 @@ STATUS: dict[str, Any] = {
     "events": [{"text": "2026-01-02 03:04:05 UTC: NIC eth1 of host alpha runs at 25% of its speed"}],
     "steps_per_second": 4.0,
     "frozen": None,
+    "healing_lost": "",
+    "warnings": [],
+    "record_problem": "",
+    "event_counts": {},
+    "findings": [],
     "missing_plans": [],
     "schedules": [],
     "monitor": {
@@ -141,6 +148,7 @@ def test_the_status_of_a_large_job_in_trouble_fits_a_screen_and_begins_with_that
     slow = [{"host_name": f"node{n}", "nic": "eth0", "health": 0.25, "avoidable": True} for n in range(64)]
     found = {
         **STATUS, "leader": "b", "log_id": 1, "readable": 7, "ranks": [1], "pid": 2, "events": STATUS["events"] * 16,
+        "findings": msgspec.to_builtins(listed_of({"slow": slow})),
         "monitor": {"slow": slow}, "communicators": [communicator_of(rank_of(0))] * 50, "record": "/r/train.jsonl",
     }  # fmt: skip
     status.show(found, with_log=True)

@@ -93,7 +93,6 @@ def test_the_kernel_tells_what_is_undelivered_and_for_how_long_the_peer_is_silen
 
 @pytest.mark.parametrize(("other", "quiet"), [(1.3, ["a"]), (1.2, []), (0.0, [])])
 def test_all_hosts_must_have_been_quiet_for_longer_than_a_step(other: float, quiet: list[str]) -> None:
-    """An agent of an earlier release reports 0."""
     state = ControllerState(LowestRateFirst(3))
     for host, seconds, flow in (("h1", 9.0, FLOW), ("h2", other, FLOW.reverse)):
         state.join(host, 0)

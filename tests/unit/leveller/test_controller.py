@@ -200,7 +200,7 @@ class TestAgentJobs:
                 jobs.iteration("b", step, now)
 
         go_on(3, 4.0)
-        jobs.levels(Levels(jobs.report(1, now).number, 2, [1], ["b"]), now)
+        jobs.levels(Levels(jobs.report(1, now).number, 2, [1], ["b"], ["b"]), now)
         go_on(5, 2.0)
         jobs.levels(Levels(jobs.report(2, now).number, 2, [1], []), now)
         go_on(3, 4.0)

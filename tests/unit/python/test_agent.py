@@ -338,7 +338,7 @@ def test_members_are_checked_and_dial_the_voters_before_them() -> None:
     for secret, wrong in ((b"short", rows), (b"s" * 16, [*rows, rows[0]]), (b"s" * 16, [("h", "nowhere")])):
         with pytest.raises(ValueError, match=r"\w"):
             Members.of(secret, wrong)
-    for strange in (None, {}, {"secret": "zz", "rows": []}, {"secret": "00" * 16, "rows": [[1]]}):
+    for strange in (None, {}, {"list": "zz"}, {"list": "00" * 16}, {"list": 1}):
         assert Members.from_saved(strange) is None
 
 

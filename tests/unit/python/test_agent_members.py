@@ -43,11 +43,6 @@ def test_the_new_address_of_an_agent_prevails() -> None:
     assert old.merge(moved).address_of("b") == moved.merge(old).address_of("b") == "10.0.0.1:1"
 
 
-def test_the_saved_list_of_an_earlier_release_is_read() -> None:
-    saved = {"secret": "00" * 16, "rows": [["a", "10.0.0.1:4000"]]}
-    assert Members.from_saved(saved) == Members.of(bytes(16), [("a", "10.0.0.1:4000")])
-
-
 def test_a_truncated_list_is_refused() -> None:
     payload = communicator("ab", 2, 1).encode()
     for size in (0, 10, 30, len(payload) - 1):

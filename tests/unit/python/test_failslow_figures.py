@@ -1,4 +1,4 @@
-"""What benchmarks/failslow.py compares with: floors, the expected results, and the medians it shows."""
+"""What the benchmark `failslow` compares with: floors, the expected results, and the medians it shows."""
 
 from __future__ import annotations
 

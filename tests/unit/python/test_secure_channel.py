@@ -1,4 +1,4 @@
-"""The shared channel's limits and its bytes on the wire, which peers of the first release must understand."""
+"""The shared channel's limits and its bytes on the wire."""
 
 from __future__ import annotations
 

@@ -141,16 +141,14 @@ class Members:
 
     @classmethod
     def from_saved(cls, saved: Any) -> Members | None:
-        """Returns what `to_save` gave, also in an earlier release; None for anything else."""
+        """Returns what `to_save` gave; None for anything else."""
         try:
-            if "list" in saved:
-                return cls.decode(bytes.fromhex(saved["list"]))
-            return cls.of(bytes.fromhex(saved["secret"]), [(host, address) for host, address in saved["rows"]])
-        except (TypeError, KeyError, ValueError, AttributeError):
+            return cls.decode(bytes.fromhex(saved["list"]))
+        except (TypeError, KeyError, ValueError):
             return None
 
     def to_save(self) -> dict[str, Any]:
-        return {"secret": self.secret.hex(), "rows": self.rows, "list": self.encode().hex()}
+        return {"list": self.encode().hex()}
 
     def merge(self, other: Members) -> Members:
         """Returns the list of the hosts of both that have not left. Of two undated secrets, this one stays."""
