@@ -23,7 +23,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from benchmarks.harness import Result, describe, finish, in_words, parser
-from benchmarks.hermod.hermod_train import GOODPUT
+from benchmarks.healing.nic_caps import GOODPUT
 from benchmarks.hermod.moe_graph import graph
 from benchmarks.hermod.moe_plan import Plan
 from benchmarks.rigs.endless_job import BACKENDS, DEFAULT_QUEUES, EndlessJob, Launch, lacking
@@ -35,7 +35,6 @@ _KIB = 1 << 10
 PLAN = Plan(
     layers=4,
     micro_batches=2,
-    zero=0,
     all_to_all=256 * _KIB,
     activations=64 * _KIB,
     dense_gradients=256 * _KIB,

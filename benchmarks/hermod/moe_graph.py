@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from benchmarks.hermod.moe_model import EXPERTS_A_RANK, HEADS, WIDTH, WORDS
 from benchmarks.hermod.moe_plan import Plan, Step
 from hermod.graph.model import Activity, Flow, Kind, Layout, Model, TrainingGraph
 
@@ -19,9 +18,7 @@ class _Builder:
         self._last: list[tuple[int, ...]] = [()] * plan.ranks
         # (iteration, micro-batch, way, receiving rank) -> the coflow that brings it.
         self._arrivals: dict[tuple[int, int, str, int], int] = {}
-        # (layer, rank) -> what the group of each of its buckets does last.
-        self._buckets: dict[tuple[int, int], dict[Kind | str, int]] = {}
-        # Under DDP, rank -> its last all-reduce.
+        # Rank -> its last all-reduce.
         self._all_reduces: dict[int, int] = {}
 
     def run(self, iterations: int) -> None:
@@ -55,7 +52,7 @@ class _Builder:
                 self._forward(stage, at, layer)
             else:
                 self._backward(stage, at, layer)
-        if self.plan.zero == 0 and way == "backward" and self.plan.reduces(micro_batch):
+        if way == "backward" and self.plan.reduces(micro_batch):
             for rank in self._ranks(stage):
                 self._last[rank] += (self._all_reduces[rank],)
         onward = stage + (1 if way == "forward" else -1)
@@ -69,27 +66,17 @@ class _Builder:
                 self._arrivals[to] = sent
 
     def _forward(self, stage: int, at: tuple[int, int], layer: int) -> None:
-        for rank in self._ranks(stage):
-            if at[1] == 0 and at[0] > 0 and self.plan.zero:
-                self._last[rank] += tuple(self._buckets[layer, rank].values())
         for _ in ("dispatch", "combine"):
             self._compute(stage, at, layer, False)
             self._all_to_all(stage, at, layer, False)
 
     def _backward(self, stage: int, at: tuple[int, int], layer: int) -> None:
         plan = self.plan
-        for name, groups, size in (
-            ("experts", plan.replica_groups(), plan.expert_gradients),
-            ("dense", plan.dense_groups(), plan.dense_gradients),
-        ):
+        for size in (plan.expert_gradients, plan.dense_gradients):
             self._all_to_all(stage, at, layer, True)
             self._compute(stage, at, layer, True)
-            for group in groups if plan.zero else plan.replica_groups():
-                if plan.stage(group[0]) != stage or not plan.reduces(at[1]):
-                    continue
-                if plan.zero:
-                    self._reduce(name, group, size, at, layer)
-                else:
+            for group in plan.replica_groups():
+                if plan.stage(group[0]) == stage and plan.reduces(at[1]):
                     self._all_reduce(group, size, at, layer)
 
     def _compute(self, stage: int, at: tuple[int, int], layer: int, backward: bool) -> None:
@@ -114,18 +101,6 @@ class _Builder:
         flows = _everybody(group, 2 * size // len(group))
         done = self._coflow(Kind.DP, tuple(group), at, layer, True, flows, tuple(sorted(after)))
         self._all_reduces |= dict.fromkeys(group, done)
-
-    def _reduce(self, name: str, group: Sequence[int], size: int, at: tuple[int, int], layer: int) -> None:
-        """Gradients are reduce-scattered; after the last micro-batch's, the parameters are gathered."""
-        after = {index for rank in group for index in self._last[rank]}
-        after |= {self._buckets[layer, rank][name] for rank in group if name in self._buckets.get((layer, rank), {})}
-        flows = _everybody(group, size // len(group))
-        last = (at[0], self.plan.micro_batches - 1)
-        done = self._coflow(Kind.DP, tuple(group), last, layer, True, flows, tuple(sorted(after)))
-        if at[1] == self.plan.micro_batches - 1:
-            done = self._coflow(Kind.DP, tuple(group), last, layer, False, flows, (done,))
-        for rank in group:
-            self._buckets.setdefault((layer, rank), {})[name] = done
 
     def _coflow(
         self,
@@ -171,21 +146,22 @@ def graph(plan: Plan, iterations: int = 3, overhead: float = 1.0) -> TrainingGra
         dp=plan.replicas,
         pp=plan.stages,
         ep=plan.expert_ranks,
-        zero=plan.zero,
+        zero=0,
         micro_batches=plan.micro_batches,
         gpus_per_server=1,
     )
+    # The activities carry their own bytes and seconds, so these sizes only describe the graph.
     model = Model(
-        "hermod_train",
-        hidden=WIDTH,
-        heads=HEADS,
-        kv_heads=HEADS,
-        head_dim=WIDTH // HEADS,
-        vocabulary=WORDS,
+        "hermod_unchanged",
+        hidden=32,
+        heads=2,
+        kv_heads=2,
+        head_dim=16,
+        vocabulary=32,
         moe=(True,) * (plan.layers * plan.stages),
-        experts=EXPERTS_A_RANK * plan.expert_ranks,
+        experts=2 * plan.expert_ranks,
         top_k=1,
-        expert_ffn=2 * WIDTH,
+        expert_ffn=64,
         gated=False,
     )
     return TrainingGraph(tuple(builder.activities), layout, model, iterations=iterations)

@@ -1,4 +1,4 @@
-"""What hermod_train.py trains, and how ranks share the work: expert, pipeline and data parallelism. Pure."""
+"""What `hermod_unchanged` trains, and how ranks share the work: expert, pipeline and data parallelism. Pure."""
 
 from __future__ import annotations
 
@@ -20,9 +20,8 @@ class Plan:
     """Ranks are dealt to stages, then to replicas, then to places among the experts, which count fastest.
 
     Sizes are bytes that one rank sends. Seconds are a GPU's, for one layer and micro-batch forward; backward it takes
-    twice as long. `zero` is the ZeRO stage: 2 shards gradients, so that each micro-batch's are reduce-scattered; with 1
-    they are added up first, and reduce-scattered once. Either way the parameters are all-gathered after the update.
-    With 0, DDP all-reduces both kinds among the replicas in the last backward pass, which waits for them at its end.
+    twice as long. DDP all-reduces both kinds of gradients among the replicas in the last backward pass, which waits for
+    them at its end.
     """
 
     stages: int = 2
@@ -30,7 +29,6 @@ class Plan:
     expert_ranks: int = 2
     layers: int = 3  # of a stage
     micro_batches: int = 4
-    zero: int = 2
     all_to_all: int = 450_000  # to each other rank of the experts
     activations: int = 126_000  # from stage to stage
     dense_gradients: int = 800_000  # of a layer's attention, norms and router, in all
@@ -41,11 +39,6 @@ class Plan:
     def ranks(self) -> int:
         """How many there are."""
         return self.stages * self.replicas * self.expert_ranks
-
-    @property
-    def batches(self) -> int:
-        """How many micro-batches an iteration has, over all replicas."""
-        return self.replicas * self.expert_ranks * self.micro_batches
 
     def stage(self, rank: int) -> int:
         """Returns the stage of a rank."""
@@ -79,5 +72,5 @@ class Plan:
         return steps + [Step("backward", each) for each in range(self.micro_batches - ahead, self.micro_batches)]
 
     def reduces(self, micro_batch: int) -> bool:
-        """Whether the gradients of a micro-batch are reduce-scattered as soon as they are there."""
-        return self.zero == 2 or micro_batch == self.micro_batches - 1
+        """Whether the gradients of a micro-batch are all-reduced as soon as they are there."""
+        return micro_batch == self.micro_batches - 1

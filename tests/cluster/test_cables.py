@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 
 from benchmarks.healing import nic_rank
-from benchmarks.healing.cables import NO_SETTING
 from benchmarks.healing.nic_caps import Cap
 from benchmarks.healing.nic_job import NicJob
 from theseus_py.testbed import Shape
 
 SIZE = 3 << 20
 COMMAND = [sys.executable, str(Path(nic_rank.__file__)), "theseus", str(SIZE)]
+NO_SETTING = {"THESEUS_NICS": "", "NCCL_SOCKET_IFNAME": ""}
 
 
 def sent(job, collective="all_reduce"):

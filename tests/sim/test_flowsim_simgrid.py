@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("flowsim._core", reason="the native library is not built: run make build")
 
-from benchmarks.peers import simgrid_flows
+from sim import simgrid_flows
 
 pytestmark = pytest.mark.skipif(
     not simgrid_flows.installed(),

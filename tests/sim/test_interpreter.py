@@ -6,8 +6,7 @@ import copy
 from typing import Any
 
 import pytest
-
-from resccl.interpret import Interpreter, ReplayError, Setting, setting_for, structure_faults
+from unit.resccl.interpret import Interpreter, ReplayError, Setting, setting_for, structure_faults
 
 Plan = dict[str, Any]
 

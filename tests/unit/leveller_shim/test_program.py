@@ -10,8 +10,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
+from unit.leveller_shim.idle_pairs import change_idle_pairs
 
-from benchmarks.leveller.leveller_pairs import change_idle_pairs
 from leveller.agent.agent import Agent, AgentOptions
 from leveller.agent.config import Config
 from leveller.agent.peers import Peers

@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from unit.resccl.interpret import Interpreter, setting_for
+
 from resccl import _core
-from resccl.interpret import Interpreter, setting_for
 
 # (type, source "i0", destination "o1", count, (tb, step) or None)
 Step = tuple[str, str, str, int, tuple[int, int] | None]

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from unit.resccl.interpret import Interpreter, setting_for
 
 from resccl import _core
 from resccl.formats import export_msccl_xml, import_msccl_xml, load, raise_algorithm
-from resccl.interpret import Interpreter, setting_for
 
 FOLDER = Path(os.environ.get("THESEUS_SCHEDULES", "/nonexistent"))
 FILES = sorted(file for file in FOLDER.rglob("*") if file.suffix in (".xml", ".json")) if FOLDER.is_dir() else []

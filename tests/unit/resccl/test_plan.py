@@ -20,9 +20,10 @@ from sampling import sized
 
 pytest.importorskip("resccl._core", reason="the native library is not built: run make build")
 
+from unit.resccl.interpret import shows_refusal
+
 from resccl import LimitError, Plan, Topology, VerificationError, _core, built_in, built_in_names, compile
 from resccl.examples import hm
-from resccl.interpret import shows_refusal
 from resccl.refusal import describe_instruction, lines_of
 
 SHAPE = "2x2"

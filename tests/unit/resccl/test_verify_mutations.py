@@ -13,6 +13,7 @@ from typing import Any
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from sampling import sized
+from unit.resccl.interpret import Fault, Interpreter, Setting, shows_refusal, structure_faults
 from unit.resccl.mutations import (
     ALGORITHMS,
     PlanMutator,
@@ -23,7 +24,6 @@ from unit.resccl.mutations import (
 )
 
 from resccl import VerificationError, _core
-from resccl.interpret import Fault, Interpreter, Setting, shows_refusal, structure_faults
 
 Plan = dict[str, Any]
 

@@ -1,1 +1,0 @@
-"""Speed and accuracy of flowsim."""
