@@ -10,7 +10,7 @@ from typing import Any
 
 from resccl import _core
 from resccl.errors import LimitError
-from theseus_common.files import decode_text, naming, parse_json, read_limited, unicode_encoding
+from theseus_common.files import decode_text, naming, parse_json, read_limited, start_of
 
 _MAGIC = b"THSPLAN\0"
 _FORMAT = "theseus plan"
@@ -65,7 +65,7 @@ class Plan:
             data = read_limited(file, _MAX_BYTES if file.is_file() else _MAX_PIPED_BYTES)
             if data.startswith(_MAGIC):
                 return cls.from_bytes(data)
-            if not data[:4096].decode(unicode_encoding(data), errors="ignore").lstrip().startswith(("{", "[")):
+            if not start_of(data).startswith(("{", "[")):
                 raise ValueError("neither a plan file nor JSON")
             return cls.from_json(decode_text(data))
 

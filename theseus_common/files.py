@@ -1,12 +1,10 @@
-"""The one way to read a user's text file: any Unicode encoding, within limits of size and nesting.
+"""The one way to read a user's text file: any Unicode encoding, within a limit of size.
 
-Every function raises ValueError for what it refuses, and checks its limits before the work that they bound.
-docs/reference/files.md lists the limits of each reader.
+Every function raises ValueError for what it refuses. docs/reference/files.md lists the limits of each reader.
 """
 
 from __future__ import annotations
 
-import codecs
 import json
 import os
 import re
@@ -16,45 +14,16 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-__all__ = [
-    "MAX_DEPTH",
-    "decode_text",
-    "naming",
-    "parse_json",
-    "parse_toml",
-    "read_limited",
-    "read_toml",
-    "unicode_encoding",
-]
+__all__ = ["decode_text", "naming", "parse_json", "parse_toml", "read_limited", "read_toml", "start_of"]
 
-
-#: Levels of lists, objects and tables.
-MAX_DEPTH = 16
-
-# UTF-32 comes first, because its little-endian mark starts with UTF-16's. Without a mark, the zero bytes around the
-# first character identify the encoding.
-_ENCODINGS = (
-    (re.compile(b"%s|%s" % (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)), "utf-32"),
-    (re.compile(b"%s|%s" % (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)), "utf-16"),
-    (re.compile(rb"[\t-~]\0\0\0"), "utf-32-le"),
-    (re.compile(rb"\0\0\0[\t-~]"), "utf-32-be"),
-    (re.compile(rb"[\t-~]\0"), "utf-16-le"),
-    (re.compile(rb"\0[\t-~]"), "utf-16-be"),
-)
 _OTHER_CONTENT = {
     b"\x1f\x8b": "it is compressed with gzip: unpack it first",
     b"PK\x03\x04": "it is a ZIP archive: unpack it first",
     b"version https://git-lfs": "it is a Git LFS pointer: fetch the file with 'git lfs pull'",
 }
-_ONE_KIND_OF_BRACKET = bytes.maketrans(b"{}", b"[]")
-_NO_STRUCTURE = bytes(byte for byte in range(256) if byte not in b'"[]{}')
-# Each alternative matches to the end of the text at the latest, so that an unclosed string is not searched again.
-_TOML_TEXT = re.compile(
-    r'''"""(?:[^"\\]+|\\.?|"(?!""))*(?:"{3,5})?|\'\'\'(?:[^']+|'(?!\'\'))*(?:\'{3,5})?'''
-    r"""|"(?:[^"\\\n]+|\\.?)*"?|'[^'\n]*'?|\#[^\n]*""",
-    re.DOTALL,
-)
-_TOML_DEEP_KEY = re.compile(rf"(?:\.[^.=,\n]*){{{MAX_DEPTH}}}")
+# The tomllib of Python 3.12 needs quadratic time and memory for the parts of a key. That of 3.15 stops at 1,000.
+_ENDLESS_KEY = re.compile(r"(?:\.[^.=,\n]*+){1000}")
+_TOO_DEEP = "it nests deeper than can be read"
 
 
 @contextmanager
@@ -76,9 +45,9 @@ def read_limited(file: Path, max_bytes: int) -> bytes:
     return data
 
 
-def unicode_encoding(data: bytes) -> str:
-    """Returns the codec that the first bytes indicate."""
-    return next((name for start, name in _ENCODINGS if start.match(data)), "utf-8-sig")
+def start_of(data: bytes) -> str:
+    """Returns the first characters that are not blank, by which a caller tells formats apart."""
+    return data[:4096].decode(json.detect_encoding(data), errors="ignore").lstrip("\ufeff \t\r\n")
 
 
 def decode_text(data: bytes) -> str:
@@ -86,7 +55,7 @@ def decode_text(data: bytes) -> str:
     for start, refusal in _OTHER_CONTENT.items():
         if data.startswith(start):
             raise ValueError(refusal)
-    encoding = unicode_encoding(data)
+    encoding = json.detect_encoding(data)
     try:
         return data.decode(encoding).lstrip("\ufeff")
     except UnicodeDecodeError as error:
@@ -104,13 +73,12 @@ def parse_json(text: str, *, non_finite: bool = False) -> Any:
     def refuse(constant: str) -> None:
         raise ValueError(f"{constant} is not a number")
 
-    plain = text.encode(errors="replace").replace(b"\\\\", b"").replace(b'\\"', b"")
-    structure = plain.translate(_ONE_KIND_OF_BRACKET, _NO_STRUCTURE).replace(b'""', b"")
-    _check_depth(b"".join(structure.split(b'"')[::2]))
     try:
         return json.loads(text, object_pairs_hook=_unique, parse_constant=None if non_finite else refuse)
     except json.JSONDecodeError as error:
         raise ValueError(f"it is not valid JSON: {error}" if text.strip() else "it is empty") from None
+    except RecursionError:
+        raise ValueError(_TOO_DEEP) from None
     except ValueError as error:  # Python's own refusal of a huge integer goes on with advice for programmers
         raise ValueError(str(error).partition("; use sys.")[0]) from None
 
@@ -125,12 +93,12 @@ def parse_toml[T](text: str, shape: type[T]) -> T:
     import msgspec
 
     text = re.sub(r"\r\n?", "\n", text)
-    bare = _TOML_TEXT.sub("", text)
-    _check_depth(bare.encode().translate(_ONE_KIND_OF_BRACKET, _NO_STRUCTURE))
-    if _TOML_DEEP_KEY.search(bare):
-        raise ValueError(f"a dotted key nests deeper than {MAX_DEPTH} levels")
+    if _ENDLESS_KEY.search(text):
+        raise ValueError(_TOO_DEEP)
     try:
         return msgspec.convert(tomllib.loads(text), shape)
+    except RecursionError:
+        raise ValueError(_TOO_DEEP) from None
     except tomllib.TOMLDecodeError as error:
         place = re.search(r"at line (\d+)", str(error))
         # In ASCII, so that a no-break space or a curly quote shows.
@@ -147,11 +115,3 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
                 raise ValueError(f"the key {key[:120]!r} is there twice in one object")
             seen.add(key)
     return found
-
-
-def _check_depth(brackets: bytes) -> None:
-    """Each pass takes away the innermost pairs; bytes methods do that a hundred times as fast as a loop in Python."""
-    for passes in range(MAX_DEPTH + 1):
-        if b"[" * (MAX_DEPTH + 1) in brackets or (passes == MAX_DEPTH and b"[]" in brackets):
-            raise ValueError(f"its lists and objects nest deeper than {MAX_DEPTH} levels")
-        brackets = brackets.replace(b"[]", b"")

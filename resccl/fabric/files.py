@@ -14,7 +14,7 @@ from resccl.fabric.nccl_xml import RACK_NOTE, read_hints, read_nccl_xml
 from resccl.fabric.smi import is_smi, read_smi
 from resccl.fabric.sysfs import read_sysfs
 from resccl.formats.common import FormatError, shortened
-from theseus_common.files import decode_text, naming, read_limited, unicode_encoding
+from theseus_common.files import decode_text, naming, read_limited, start_of
 
 MAX_BYTES = 4 << 20
 _TOML = re.compile(r"""^[ \t]*(?:\[\[?[ \t]*(?:hosts|network)|["']?(?:version|hosts)["']?[ \t]*=)""", re.MULTILINE)
@@ -69,7 +69,7 @@ def _read(file: Path, gpu: Gpu | None) -> Host | bytes | str:
         return read_sysfs(file)
     with naming(file, FormatError):
         data = read_limited(file, MAX_BYTES)
-        is_xml = data[:4096].decode(unicode_encoding(data), errors="ignore").lstrip("\ufeff \t\r\n").startswith("<")
+        is_xml = start_of(data).startswith("<")
         try:
             text = re.sub(r"\r\n?", "\n", decode_text(data))
         except ValueError:

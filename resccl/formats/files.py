@@ -13,7 +13,7 @@ from resccl.formats.msccl_plan import import_msccl_xml
 from resccl.formats.mscclpp_plan import import_mscclpp_json
 from resccl.formats.teccl_json import import_teccl_json
 from resccl.plan import Plan
-from theseus_common.files import decode_text, naming, read_limited, unicode_encoding
+from theseus_common.files import decode_text, naming, read_limited, start_of
 
 MAX_FILES = 10_000
 _SUFFIXES = (".xml", ".json", ".plan")
@@ -50,7 +50,7 @@ def load_bytes(data: bytes, name: str) -> Imported:
         with naming(name, FormatError):
             return _own(Plan.from_bytes(data))
     # XML may declare another encoding, which its reader obeys.
-    if data[:4096].decode(unicode_encoding(data), errors="ignore").lstrip().startswith("<"):
+    if start_of(data).startswith("<"):
         return import_msccl_xml(data, name)
     with naming(name, FormatError):
         text = decode_text(data)

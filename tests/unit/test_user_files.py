@@ -8,8 +8,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 import hermod.cli
 import leveller.cli
@@ -23,7 +21,7 @@ from leveller.probe.topology import TopologyFile
 from resccl.fabric import load as load_fabric
 from resccl.formats import load
 from theseus_common.console import styled
-from theseus_common.files import MAX_DEPTH, parse_json, read_limited
+from theseus_common.files import read_limited
 
 DATA = Path(__file__).parent / "resccl" / "data"
 XML, MSCCLPP, TECCL = (
@@ -57,7 +55,9 @@ every_reader = pytest.mark.parametrize("name", READERS)
 
 
 @every_reader
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize(
+    "encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-le", "utf-32-be"]
+)
 def test_windows_encodings_and_line_ends_change_nothing(name: str, encoding: str, tmp_path: Path) -> None:
     (read, text), file = READERS[name], tmp_path / name
     file.write_text(text, encoding="utf-8")
@@ -69,7 +69,7 @@ def test_windows_encodings_and_line_ends_change_nothing(name: str, encoding: str
 @every_reader
 def test_a_refusal_names_the_file_and_the_cause(name: str, tmp_path: Path) -> None:
     (read, text), file = READERS[name], tmp_path / name
-    deep = "x = " + "[" * 9999 if name.endswith("toml") else "<a>" * 9999 if name.endswith("xml") else '{"a":' * 9999
+    deep = {".toml": "x = " + "[" * 9999, ".xml": "<a>" * 9999, ".json": '{"a":' * 500_000}[file.suffix]
     cases = {"line 2 is not valid UTF-8": text[:1].encode() + b"\n\xe9", "deeper than": deep.encode()}
     if name != "plan.json":
         cases["gzip"] = gzip.compress(text.encode())
@@ -87,21 +87,24 @@ def test_an_endless_device_and_an_endless_key_are_refused(tmp_path: Path) -> Non
     with pytest.raises(ValueError, match="limit of 1 MiB"):
         read_limited(Path("/dev/zero"), 1 << 20)
     (tmp_path / "jobs.toml").write_text("a." * 400_000 + "a = 1")
-    with pytest.raises(ValueError, match="dotted key nests deeper"):
+    with pytest.raises(ValueError, match="nests deeper"):
         read_config(tmp_path / "jobs.toml")
 
 
-@settings(derandomize=True, deadline=None, max_examples=60)
-@given(st.lists(st.text('[]{}"\\a', max_size=40), min_size=MAX_DEPTH - 1, max_size=MAX_DEPTH + 2))
-def test_depth_is_that_of_the_structure_and_not_of_strings(texts: list[str]) -> None:
-    value: object = 0
-    for level, text in enumerate(texts):
-        value = {text: value} if level % 2 else [[] if level else 0, text, value]
-    if len(texts) <= MAX_DEPTH:
-        assert parse_json(json.dumps(value)) == value
-    else:
-        with pytest.raises(ValueError, match="deeper"):
-            parse_json(json.dumps(value))
+@pytest.mark.parametrize("name", [name for name in READERS if name.endswith("json")])
+@pytest.mark.parametrize("depth", [900, 9000])
+def test_a_deep_value_in_any_field_is_no_crash(name: str, depth: int, tmp_path: Path) -> None:
+    """The parser takes such values, which are too deep for any code that walks them in Python."""
+    (read, text), file = READERS[name], tmp_path / name
+    refused = 0
+    for key in json.loads(text):
+        file.write_text(json.dumps({**json.loads(text), key: "DEEP"}).replace('"DEEP"', "[" * depth + "]" * depth))
+        try:
+            read(file)
+        except ValueError as error:
+            assert name in str(error) and len(str(error)) < 1000
+            refused += 1
+    assert refused
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import json
 import math
 import os
 import re
@@ -14,7 +15,7 @@ from typing import get_args
 
 import msgspec
 
-from theseus_common.files import decode_text, naming, unicode_encoding
+from theseus_common.files import decode_text, naming
 from theseus_py.record import (
     HEALING_PREFIX,
     VERSION,
@@ -140,8 +141,8 @@ class Reader:
         if self._decoder is None:
             _refuse_archives(data)
             # Undecodable bytes become lone surrogates, which spoil only their own line.
-            encoding = unicode_encoding(data)
-            errors = "surrogateescape" if encoding == "utf-8-sig" else "strict"
+            encoding = json.detect_encoding(data)
+            errors = "surrogateescape" if encoding.startswith("utf-8") else "strict"
             self._decoder = codecs.getincrementaldecoder(encoding)(errors)
         text = self._rest + self._decoder.decode(data)
         *lines, self._rest = _LINE_END.split(text) if "\r" in text else text.split("\n")

@@ -223,7 +223,7 @@ def test_the_stub_names_what_is_there() -> None:
     [
         ("[]", "no object"),
         ('{"name": "a", "name": "b"}', "'name' is there twice"),
-        ("[" * 100_000, "nest deeper than 16"),
+        ("[" * 100_000, "nests deeper"),
         ('{"format": "other"}', "no 'theseus plan'"),
         ('{"version": 1}', "of version 1, and this release reads version 2"),
     ],
