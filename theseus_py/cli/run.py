@@ -182,6 +182,8 @@ def plugin_settings(environment: Mapping[str, str], job: str | None) -> dict[str
         changes = settings_for(environment, library, job) | {"NCCL_NET_PLUGIN": "theseus"}
     else:
         changes = job_settings(environment, job) | {"NCCL_NET_PLUGIN": str(library)}
+    # NCCL 2.28 and 2.29 would forget the plugin with the last communicator.
+    changes["NCCL_NET_PLUGIN_REF_COUNT"] = "1"
     others = [each for each in users if Path(each).name not in ("", "theseus", library.name)]
     if others and not environment.get("THESEUS_NET_PLUGIN_NEXT"):
         changes["THESEUS_NET_PLUGIN_NEXT"] = ",".join(others)

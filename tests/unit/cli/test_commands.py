@@ -174,6 +174,7 @@ def test_run_preloads_the_net_plugin_if_nccl_may_take_no_path(
     monkeypatch.setattr("theseus_py.cli.run.real_nccl", lambda: version and ("libnccl.so.2", version))
     changes = plugin_settings({"NCCL_NET": network}, "job")
     assert ("LD_PRELOAD" in changes, changes["NCCL_NET_PLUGIN"] == "theseus") == (preloads, preloads)
+    assert changes["NCCL_NET_PLUGIN_REF_COUNT"] == "1"
 
 
 @pytest.mark.usefixtures("native")
