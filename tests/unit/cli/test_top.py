@@ -41,6 +41,12 @@ STATUS: dict[str, Any] = {
 }
 
 
+def status_with(**faults: Any) -> dict[str, Any]:
+    """As an agent tells what its monitor has found."""
+    monitor = STATUS["monitor"] | faults
+    return {**STATUS, "monitor": monitor, "findings": msgspec.to_builtins(listed_of(monitor))}
+
+
 def rank_of(rank: int, **changed: Any) -> dict[str, Any]:
     return {
         "rank": rank, "age": 0.4, "epoch": 2, "installed": 7, "read": 7, "agreements": 31, "next_k": 100,
@@ -89,7 +95,7 @@ def test_slow_nics_are_named_and_so_is_one_that_no_plan_can_avoid() -> None:
         {"host": "a", "host_name": "alpha", "nic": "eth0", "health": 0.25, "avoidable": False},
         {"host": "b", "host_name": "beta", "nic": "eth3", "health": 0.5, "avoidable": True, "healed": True},
     ]
-    lines = shown({**STATUS, "monitor": {**STATUS["monitor"], "slow": slow}}, Rates()).splitlines()
+    lines = shown(status_with(slow=slow), Rates()).splitlines()
     first, second = (line for line in lines if "fault: NIC" in line)
     assert "eth0 of alpha runs at 25%" in first and "no plan can avoid it" in first
     assert "eth3 of beta runs at 50%" in second and "healed" in second and "healed" not in first
@@ -99,7 +105,7 @@ def test_a_slow_direction_and_a_slow_path_are_shown() -> None:
     slow = [{"host_name": "a", "nic": "eth0", "health": 0.5, "avoidable": True, "direction": "receive"}]
     ends = [{"host": host, "host_name": host, "nic": "eth1", "address": "eth1", "id": 1} for host in "ab"]
     causes = [{"kind": "path", "health": 0.2, "nics": ends, "sides": [], "open": False, "avoidable": True}]
-    text = shown({**STATUS, "monitor": {**STATUS["monitor"], "slow": slow, "causes": causes}}, Rates())
+    text = shown(status_with(slow=slow, causes=causes), Rates())
     assert "eth0 of a receives at 50%" in text
     assert "the path from eth1 of host a to eth1 of host b carries 20%" in text
 
@@ -147,9 +153,9 @@ def test_status_shows_the_same(capsys: pytest.CaptureFixture[str]) -> None:
 def test_the_status_of_a_large_job_in_trouble_fits_a_screen_and_begins_with_that(capsys) -> None:
     slow = [{"host_name": f"node{n}", "nic": "eth0", "health": 0.25, "avoidable": True} for n in range(64)]
     found = {
-        **STATUS, "leader": "b", "log_id": 1, "readable": 7, "ranks": [1], "pid": 2, "events": STATUS["events"] * 16,
-        "findings": msgspec.to_builtins(listed_of({"slow": slow})),
-        "monitor": {"slow": slow}, "communicators": [communicator_of(rank_of(0))] * 50, "record": "/r/train.jsonl",
+        **status_with(slow=slow), "leader": "b", "log_id": 1, "readable": 7, "ranks": [1], "pid": 2,
+        "events": STATUS["events"] * 16, "communicators": [communicator_of(rank_of(0))] * 50,
+        "record": "/r/train.jsonl",
     }  # fmt: skip
     status.show(found, with_log=True)
     lines = capsys.readouterr().out.splitlines()
