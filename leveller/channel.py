@@ -134,7 +134,7 @@ async def serve(
     limit = HandshakeLimit()
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # Python 3.11 prints a traceback for a handler that ends cancelled, as at Ctrl-C. Nothing awaits this task.
+        # Python 3.12.1 prints a traceback for a handler that ends cancelled, as at Ctrl-C. Nothing awaits this task.
         with contextlib.closing(writer), contextlib.suppress(*CONNECTION_ERRORS, asyncio.CancelledError):
             _keep_alive(writer)
             handshake = Handshake(_PROTOCOL, secret, reader, writer)

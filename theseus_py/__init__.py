@@ -41,8 +41,7 @@ __version__ = "0.2.0"
 
 # The command with which a long-lived communicator starts the host's agent. -P keeps the current folder off the import
 # path, because a job's files could shadow our modules or Python's.
-_PYTHON = [sys.executable, "-P"] if sys.version_info >= (3, 11) else [sys.executable]
-AGENT_COMMAND = shlex.join([*_PYTHON, "-m", "theseus_py.agent"])
+AGENT_COMMAND = shlex.join([sys.executable, "-P", "-m", "theseus_py.agent"])
 os.environ["THESEUS_DEFAULT_AGENT"] = AGENT_COMMAND  # THESEUS_AGENT would override a settings file
 
 importlib.import_module("theseus_py.drop_in").replace_nccl_at_import(

@@ -81,7 +81,7 @@ def add_stand_ins(tools: Toolchain, folder: Path) -> None:
 def main() -> None:
     """Builds one wheel for each Python."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("pythons", nargs="*", help='such as "3.11" or "newest"; default: all that conda-forge has')
+    parser.add_argument("pythons", nargs="*", help='such as "3.12" or "newest"; default: all that conda-forge has')
     versions = python_versions(parser.parse_args().pythons)
     tools = Toolchain.install()
     DIST.mkdir(exist_ok=True)

@@ -18,7 +18,7 @@ WORK = ROOT / "build" / "wheel"
 DIST = ROOT / "dist"
 # Where the Makefile has installed uv, auditwheel and wheel.
 TOOLS = Path(sysconfig.get_path("scripts"))
-OLDEST_PYTHON = "3.10"
+OLDEST_PYTHON = "3.12"
 _CHANNEL = ("--override-channels", "--channel", "conda-forge")
 
 
@@ -56,7 +56,7 @@ def conda_python(parent: Path, version: str) -> Path:
 
 
 def python_versions(names: Sequence[str] = ()) -> list[str]:
-    """Resolves names such as "3.11" and "newest". Without any, returns all supported releases that conda-forge has."""
+    """Resolves names such as "3.12" and "newest". Without any, returns all supported releases that conda-forge has."""
     found = json.loads(run(_micromamba(), "search", "--json", *_CHANNEL, f"python>={OLDEST_PYTHON}"))
     releases = (re.fullmatch(r"3\.(\d+)\.\d+", package["version"]) for package in found["result"]["pkgs"])
     known = [f"3.{minor}" for minor in sorted({int(release[1]) for release in releases if release})]

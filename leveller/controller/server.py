@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import time
 
@@ -58,12 +59,8 @@ class ControllerServer:
         """Runs rounds until cancelled."""
         while True:
             await self.round()
-            # Before Python 3.12, wait_for() swallows a cancellation that comes together with the event.
-            timer = asyncio.get_running_loop().call_later(self._pause(), self._hurry.set)
-            try:
-                await self._hurry.wait()
-            finally:
-                timer.cancel()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._hurry.wait(), self._pause())
             self._hurry.clear()
             await asyncio.sleep(_SHORTEST_ROUND)
 

@@ -39,7 +39,7 @@ class Guard:
         try:
             self._hold()
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "leveller.enforce.guard", cleanup.__module__, cleanup.__name__],
+                [sys.executable, "-P", "-m", "leveller.enforce.guard", cleanup.__module__, cleanup.__name__],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,

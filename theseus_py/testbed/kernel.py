@@ -1,19 +1,15 @@
-"""The system calls that make namespaces, for Pythons that do not have them yet (os.setns came with 3.12)."""
+"""The system calls that make namespaces and mounts."""
 
 from __future__ import annotations
 
 import ctypes
 import os
+import socket
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-_CLONE_NEWNS = 0x00020000
-_CLONE_NEWUTS = 0x04000000
-_CLONE_NEWUSER = 0x10000000
-_CLONE_NEWPID = 0x20000000
-_CLONE_NEWNET = 0x40000000
 _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_REC, _MS_PRIVATE = 0x2, 0x4, 0x8, 0x4000, 0x40000
 _MS_BIND, _MNT_DETACH = 0x1000, 0x2
 
@@ -26,10 +22,19 @@ def _check(result: int, what: str) -> None:
         raise OSError(number, f"{what}: {os.strerror(number)}")
 
 
+@contextmanager
+def _failing_as(what: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise OSError(error.errno, f"{what}: {error.strerror}") from None
+
+
 def become_root_of_own() -> None:
     """Enters a user namespace in which this user is root. Raises OSError where the kernel does not let users."""
     user, group = os.geteuid(), os.getegid()
-    _check(_libc.unshare(_CLONE_NEWUSER), "a user namespace cannot be made")
+    with _failing_as("a user namespace cannot be made"):
+        os.unshare(os.CLONE_NEWUSER)
     with suppress(OSError):  # kernels before 3.19 have no such file, and do not ask for it
         Path("/proc/self/setgroups").write_text("deny")
     Path("/proc/self/uid_map").write_text(f"0 {user} 1")
@@ -38,24 +43,28 @@ def become_root_of_own() -> None:
 
 def enter_own_mounts() -> None:
     """Enters a new private mount namespace."""
-    _check(_libc.unshare(_CLONE_NEWNS), "a mount namespace cannot be made")
+    with _failing_as("a mount namespace cannot be made"):
+        os.unshare(os.CLONE_NEWNS)
     _check(_libc.mount(b"none", b"/", None, _MS_REC | _MS_PRIVATE, None), "mounts cannot be made private")
 
 
 def enter_own_network() -> int:
     """Enters a new network namespace, and returns a descriptor that keeps it."""
-    _check(_libc.unshare(_CLONE_NEWNET), "a network namespace cannot be made")
+    with _failing_as("a network namespace cannot be made"):
+        os.unshare(os.CLONE_NEWNET)
     return os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
 def children_get_own_pids() -> None:
     """Puts future children in a new PID namespace. The first is its init, whose exit kills all others."""
-    _check(_libc.unshare(_CLONE_NEWPID), "a PID namespace cannot be made")
+    with _failing_as("a PID namespace cannot be made"):
+        os.unshare(os.CLONE_NEWPID)
 
 
 def enter(namespace: int) -> None:
     """Enters the network namespace of a descriptor; the calling thread alone."""
-    _check(_libc.setns(namespace, _CLONE_NEWNET), "a network namespace cannot be entered")
+    with _failing_as("a network namespace cannot be entered"):
+        os.setns(namespace, os.CLONE_NEWNET)
 
 
 @contextmanager
@@ -84,8 +93,9 @@ def add_to_hosts_file(lines: str) -> bool:
 
 def take_host_name(name: str) -> None:
     """Gives this process and its children a host name. A refusal is ignored."""
-    if _libc.unshare(_CLONE_NEWUTS) == 0:
-        _libc.sethostname(name.encode(), ctypes.c_size_t(len(name)))
+    with suppress(OSError):
+        os.unshare(os.CLONE_NEWUTS)
+        socket.sethostname(name)
 
 
 def show_own_proc_and_sys() -> None:

@@ -234,11 +234,10 @@ class Channel:
         self._key, self._members = None, frozenset()
         for host in list(self._links):
             self._drop(self._links[host])
-        # Cancel repeatedly: before Python 3.12, wait_for() can swallow a cancellation.
-        while self._tasks:
+        while self._tasks:  # a connection may be accepted meanwhile
             for task in self._tasks:
                 task.cancel()
-            await asyncio.wait(self._tasks, timeout=_RETRY_SECONDS)
+            await asyncio.wait(self._tasks)
 
     async def close(self) -> None:
         await self.leave()

@@ -2,6 +2,8 @@
 
 `theseus run` appends this folder to PYTHONPATH, where torch finds the entry point. Unlike a sitecustomize, that hides
 none of the user's files, and runs nothing in a process without torch.
+
+The job's Python may be older than Theseus requires. It must be able to load this file, but loads no other of ours.
 """
 
 import importlib.util
@@ -14,6 +16,10 @@ from typing import Any
 
 def autoload() -> None:
     """Never raises: an import of torch must not fail because of us."""
+    if sys.version_info < (3, 12):
+        if os.environ.get("HERMOD_AUTO") == "1":
+            print("hermod: does nothing, because the job's Python is older than 3.12", file=sys.stderr)
+        return
     try:
         _provide("theseus_common")
         importlib.import_module("theseus_common.steps").steps.hook_optimizers()
