@@ -33,6 +33,7 @@ LIBRARIES = (
     *(f"{package}/_core.*.so" for package in ("theseus_py", "resccl", "hermod", "flowsim")),
     *(f"theseus_py/lib/{name}" for name in ("libtheseus.so.0", "libnccl.so.2", "libnccl-net-theseus.so")),
     "theseus_py/lib/libnccl-profiler-theseus.so",
+    "theseus_py/lib/libtheseus-cuda-emu.so",
     "theseus_py/lib/theseus-net-check",
     "leveller/lib/libleveller_rdma.so",
 )
