@@ -205,7 +205,7 @@ def test_elements_and_values_as_people_write_them() -> None:
 
 def test_the_healers_schedules_are_counted_and_listed_only_on_request(capsys: pytest.CaptureFixture[str]) -> None:
     blank = {"id": 1, "collective": "AllReduce", "algorithm": "ring", "usable": "", "score": "", "replaces": ""}
-    schedules = [{**blank, "name": name, "removed": False} for name in ("heal.1.a", "mine", "heal.1.b")]
+    schedules = [{**blank, "name": name, "removed": False, "problem": ""} for name in ("heal.1.a", "mine", "heal.1.b")]
     show_schedules(schedules, with_healing=False)
     shown = capsys.readouterr().out
     assert "mine" in shown and "heal.1" not in shown and "for healing: 2" in shown
