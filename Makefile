@@ -7,15 +7,19 @@ SHELL := /bin/bash
 MAKEFLAGS += --no-print-directory
 
 PYTHON ?= python3
-# For what has no build for the newest Python: torchft, and PyTorch before 2.15 with its first backend for NCCL.
-OLD_PYTHON ?= python3.11
+CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/theseus
+# The oldest supported Python. It also runs what has no build for the newest: torchft, and PyTorch before 2.15.
+OLD_PYTHON ?= $(if $(shell python3.12 -c 'import ensurepip; print(1)' 2>/dev/null),python3.12,$(CONDA_PYTHON))
+CONDA_PYTHON := $(CACHE)/python3.12/bin/python3.12
 VENV := .venv
 BIN := $(VENV)/bin
 BUILD := build
 CUDA_VENV := $(BUILD)/cuda-venv
 REAL_NCCL := $(BUILD)/nccl
-# The oldest and the newest release that tests/real_nccl runs.
-NCCL_RELEASES := 2.21.5 2.32.7
+# The releases that the tests run. PyTorch 2.10 ships 2.27.5, 2.11 ships 2.28.9, and 2.13 ships 2.29.7.
+NCCL_RELEASES = $(if $(ALL),2.21.5 2.27.5 2.29.3 2.29.7) 2.28.9 2.32.7
+OLD_TORCH := $(BUILD)/torch-2.11.0
+OLD_TORCHES = $(OLD_TORCH)/.made $(if $(ALL),$(BUILD)/torch-2.10.0/.made)
 SITE_VENV = $(BUILD)/site-venv
 WHEEL_VENV := $(BUILD)/wheel/tools
 PIP := $(BIN)/python -m pip --disable-pip-version-check
@@ -39,10 +43,12 @@ WORKERS ?= 3
 # 1: the full matrices; rest: only what their samples leave out.
 ALL ?=
 SLOW ?=
+# Which quick tests `make test` runs: those of a stage of tests/stages.py, or all if this is empty.
+STAGE = $(if $(SLOW)$(ALL),,test)
 PYTEST_ARGS ?=
 MYPY_ARGS ?=
 # Shared by all checkouts, because mypy needs minutes to read PyTorch and transformers.
-MYPY_CACHE = $${XDG_CACHE_HOME:-$$HOME/.cache}/theseus/mypy
+MYPY_CACHE = $(CACHE)/mypy
 # A folder for the reports of pytest and GoogleTest, which CI checks for skipped tests.
 REPORTS ?=
 # The tests start hundreds of Python processes, so bytecode is cached even if the environment disables that.
@@ -52,7 +58,7 @@ ON_CUDA = THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_CU
 ON_REAL_NCCL = $(ON_CUDA) THESEUS_TEST_REAL_NCCL=$(REAL_NCCL)
 GTEST_REPORTS = $(if $(REPORTS),GTEST_OUTPUT=xml:$(REPORTS)/)
 # Empty: all that the PyTorch guide lists, most of which need OLD_PYTHON.
-RELEASES ?= $(if $(filter $(OLD_PYTHON),$(PYTHON)),,newest)
+RELEASES ?= $(if $(filter $(OLD)/venv,$(VENV)),,newest)
 SEEDS ?= 1-200
 SEEDED_TESTS ?= GpuRandomProgram.*:GpuOrder.*:GpuSuspendInAGroup.*:GpuLaunches.TheCollectivesOfAGroupShareOne:GpuSendRecv.SharesStreamsWithCollectives:GpuSendRecv.GraphsRunCapturedGroups:GpuHosts.GraphsRunCapturedCollectives
 FINETUNE_ARGS ?=
@@ -74,12 +80,12 @@ AARCH64_TESTS ?= kernels transport engines
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo demo-gpu demo-papers finetune test test-slow test-scenarios test-all test-torch test-torchft test-past-bugs budgets real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-first-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs site wheel asan tsan sanitized sanitized-build clean distclean
+.PHONY: help demo demo-gpu demo-papers finetune test test-essential test-short python3.12 asan-simulations sanitized-configure test-slow test-scenarios test-all test-torch test-torchft test-past-bugs budgets real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-first-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs site wheel asan tsan sanitized sanitized-build clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z0-9%-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a job that heals itself
+demo: $(VENV)/.demo build  ## set up, then watch a job that heals itself
 	@$(BIN)/theseus demo
 
 demo-gpu: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## watch 2-D training through a slow NIC, with and without Theseus, on emulated GPUs; draws out/demo-gpu.png
@@ -93,8 +99,11 @@ finetune: $(VENV)/.finetune build  ## fine-tune distilgpt2 over virtual hosts wh
 	@$(BIN)/python examples/08_finetune/run.py $(FINETUNE_ARGS)
 
 # pytest also runs and counts the C++ tests (tests/googletest.py). tests/sampling.py explains the markers.
-test: $(VENV)/.dev tests-build  ## set up, build and run the quick tests (SLOW=1: also those of test-slow)
-	@$(SAMPLED) $(PYTEST) -n $(WORKERS) -m 'not (realtime or nvidia$(if $(SLOW)$(ALL),, or slow))' $(PYTEST_ARGS)
+test: $(VENV)/.dev tests-build  ## set up, build and run the quick tests of the core (STAGE=: all quick tests; SLOW=1: also those of test-slow)
+	@$(SAMPLED) $(PYTEST) -n $(WORKERS) -m 'not (realtime or nvidia$(if $(SLOW)$(ALL),, or slow))' $(addprefix --stage=,$(STAGE)) $(PYTEST_ARGS)
+
+test-essential: real-nccl $(OLD_TORCHES)  ## a training job over verbs with a slow NIC and a killed agent, healing on host memory, and the budgets; needs an idle machine
+	@$(SAMPLED) $(ON_REAL_NCCL) $(PYTEST) --stage=essential $(PYTEST_ARGS)
 
 test-slow: $(VENV)/.dev tests-build  ## the tests that take seconds each, and more of each long matrix
 	@$(SAMPLED) $(PYTEST) -n $(WORKERS) -m 'slow and not (realtime or nvidia)' $(PYTEST_ARGS)
@@ -113,9 +122,21 @@ test-torchft: $(VENV)/.torchft build  ## example 9 and torchft's own tests; need
 
 # The libraries in $(BUILD) serve both Pythons, and each has its own extensions.
 OLD = $(BUILD)/$(notdir $(OLD_PYTHON))
-old-%:  ## run a test target or lint with OLD_PYTHON, in an environment of its own, as in make old-test
-	@$(OLD_PYTHON) -c '' 2>/dev/null || { echo "$(OLD_PYTHON) is missing: install it, or name another with OLD_PYTHON=..."; exit 1; }
+old-%: python3.12  ## run a test target or lint with Python 3.12 (OLD_PYTHON), in an environment of its own, as in make old-test
 	@$(MAKE) PYTHON=$(OLD_PYTHON) VENV=$(OLD)/venv CUDA_VENV=$(OLD)/cuda-venv $*
+
+python3.12:
+	@$(if $(filter $(CONDA_PYTHON),$(OLD_PYTHON)),[ -x $(CONDA_PYTHON) ] || \
+	  micromamba create -q -y --override-channels -c conda-forge -p $(CACHE)/python3.12 python=3.12 ||,$(OLD_PYTHON) -c '' ||) \
+	  { echo "Python 3.12 is missing: install it or micromamba, or name it with OLD_PYTHON=..."; exit 1; }
+
+SHORT_TESTS = tests/unit/cli/test_commands.py tests/unit/python/test_imports.py tests/unit/python/test_agent.py \
+  tests/process/test_agent_commands.py tests/unit/report/test_commands.py tests/unit/leveller/test_closed_loop.py \
+  $(foreach case,training watchdog-aborts,'tests/real_nccl/test_torch.py::test_case[$(case)-nccl over Theseus]') \
+  tests/abi/test_process_group_nccl.py::test_an_import_is_enough
+test-short: $(VENV)/.pytest $(OLD_TORCHES) build  ## commands, agents, and PyTorch's first backend for NCCL; run it as make real-nccl old-test-short
+	@$(SAMPLED) THESEUS_TEST_TORCH_CUDA_PYTHON=$(OLD_TORCH)/bin/python THESEUS_TEST_REAL_NCCL=$(REAL_NCCL) \
+	  $(PYTEST) -n $(WORKERS) -m 'nvidia or not (realtime or slow)' $(SHORT_TESTS) $(PYTEST_ARGS)
 
 test-past-bugs: real-nccl  ## put past bugs back into a copy, one at a time, and check that CI's tests find each
 	@$(BIN)/python tests/past_bugs/check.py $(BUGS)
@@ -140,13 +161,13 @@ real-nccl: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## install NVIDIA's NCCL
 REAL_NCCL_TESTS ?= tests/real_nccl
 test-real-nccl test-stand-in: WORKERS = 2
 test-real-nccl: real-nccl  ## NVIDIA's NCCL on emulated GPUs, alone and under Theseus (ALL=1: the full matrices and the oldest release)
-	@$(SAMPLED) $(ON_REAL_NCCL) $(PYTEST) -n $(WORKERS) -m 'nvidia and not realtime' $(REAL_NCCL_TESTS) $(PYTEST_ARGS)
+	@$(SAMPLED) $(ON_REAL_NCCL) $(PYTEST) -n $(WORKERS) --stage=nccl $(REAL_NCCL_TESTS) $(PYTEST_ARGS)
 
 NVIDIA_TESTS = tests/abi tests/real_nccl tests/training
 test-nvidia: REAL_NCCL_TESTS = $(NVIDIA_TESTS)
 test-nvidia: test-real-nccl  ## test-nccl and test-real-nccl in one run
 
-test-training: real-nccl  ## jobs on NVIDIA's NCCL through slow NICs, one at a time; needs an idle machine (ALL=1: every program)
+test-training: real-nccl $(OLD_TORCHES)  ## jobs on NVIDIA's NCCL through slow NICs, one at a time; needs an idle machine (ALL=1: every program)
 	@$(SAMPLED) $(ON_REAL_NCCL) $(PYTEST) -m 'nvidia and realtime' $(NVIDIA_TESTS) $(PYTEST_ARGS)
 
 test-torch-nccl:  ## count the cases of PyTorch's nccl and nccl2 that pass on NVIDIA's NCCL, alone and under Theseus (old-test-torch-nccl: with the first backend)
@@ -154,7 +175,7 @@ test-torch-nccl:  ## count the cases of PyTorch's nccl and nccl2 that pass on NV
 
 FIRST_NCCL_TESTS = tests/abi/test_process_group_nccl.py tests/abi/test_auto.py tests/real_nccl/test_torch.py
 test-first-nccl: $(CUDA_VENV)/.made  ## every case of PyTorch's first backend for NCCL, on our library and on NVIDIA's; run it as old-test-first-nccl
-	@$(CUDA_VENV)/bin/python -c 'import importlib.metadata as m, sys; sys.exit(int(m.version("torch").split(".")[1]) >= 15 and "This PyTorch lacks the first backend: run make old-test-first-nccl, with Python 3.11 as OLD_PYTHON")'
+	@$(CUDA_VENV)/bin/python -c 'import importlib.metadata as m, sys; sys.exit(int(m.version("torch").split(".")[1]) >= 15 and "This PyTorch lacks the first backend: run make old-test-first-nccl")'
 	@$(MAKE) test-real-nccl ALL=1 REAL_NCCL_TESTS='$(FIRST_NCCL_TESTS)' PYTEST_ARGS="-k 'not nccl2'"
 
 MACHINE = $(CURDIR)/$(BUILD)/tests/gpu_machine
@@ -217,10 +238,11 @@ gtest:
 ccache:
 	@$(call apt_install,/usr/bin/ccache:ccache)
 
-test-services:  ## as root, install Slurm, Prometheus, systemd's tools, Chromium, nft, ss and valgrind; without them, their tests are skipped
+test-services:  ## as root, install Slurm, Prometheus, systemd's tools, Chromium, nft, ss, valgrind and Python 3.11; without them, their tests are skipped
 	@$(call apt_install,/usr/sbin/slurmctld:slurmctld /usr/sbin/slurmd:slurmd /usr/bin/sbatch:slurm-client \
 	  /usr/bin/promtool:prometheus /usr/bin/systemd-analyze:systemd /usr/bin/chromium:chromium \
 	  /usr/bin/chromedriver:chromium-driver /usr/sbin/nft:nftables /usr/bin/ss:iproute2 /usr/bin/valgrind:valgrind)
+	@$(call apt_install,/usr/bin/python3.11:python3.11)
 
 tests-build: gtest build
 	@$(BIN)/cmake $(BUILD) >$(BUILD)/configure.log 2>&1 || { cat $(BUILD)/configure.log; exit 1; }
@@ -250,9 +272,16 @@ asan:  ## run the C++ tests under AddressSanitizer and UBSan
 tsan:  ## the same under ThreadSanitizer, without the single-threaded simulations (SANITIZED_TESTS="transport runtime")
 	@$(MAKE) sanitized SANITIZED=thread
 
-sanitized-build: $(VENV)/.tools gtest
+sanitized-configure: $(VENV)/.tools gtest
 	@$(BIN)/cmake -S . -B $(SANITIZED_BUILD) -G Ninja -DCMAKE_MAKE_PROGRAM=$(CURDIR)/$(BIN)/ninja \
 	  -DTHESEUS_SANITIZE=$(SANITIZED) >/dev/null
+
+asan-simulations: sanitized-configure  ## the simulations of the net plugin and of the transport under AddressSanitizer and UBSan
+	@$(BIN)/cmake --build $(SANITIZED_BUILD) --parallel $(JOBS) --target test_rdma_paths test_transport_simulation
+	@$(GTEST_REPORTS) $(BIN)/ctest --test-dir $(SANITIZED_BUILD) --parallel $(JOBS) --output-on-failure --no-tests=error \
+	  -R '^(rdma_paths|transport_simulation)$$'
+
+sanitized-build: sanitized-configure
 	@$(BIN)/cmake --build $(SANITIZED_BUILD) --parallel $(JOBS) \
 	  --target $(or $(addprefix test_,$(SANITIZED_LIST)),theseus_tests) $(if $(SANITIZES_PLUGIN),nccl-net-theseus verbs_emulated)
 
@@ -277,25 +306,29 @@ distclean: clean  ## remove .venv as well
 
 $(VENV)/.tools: constraints.txt
 	@[ -x $(BIN)/python ] || { echo "making $(VENV)"; $(PYTHON) -m venv $(VENV); }
-	@$(BIN)/python -c 'import sys; sys.exit(sys.version_info < (3, 10) and "Python 3.10 or newer is needed: make PYTHON=python3.15 ...")'
+	@$(BIN)/python -c 'import sys; sys.exit(sys.version_info < (3, 12) and "Python 3.12 or newer is needed: make distclean, then make PYTHON=python3.15 ...")'
 	@echo "installing the build tools"
 	@$(call pip_install,setuptools pybind11 cmake ninja)
 	@touch $@
 
 $(VENV)/.demo: $(VENV)/.tools pyproject.toml setup.py
-	@echo "installing torch and building theseus: minutes the first time (the log: $(BUILD)/install.log)"
-	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)bench$(comma)testbed]')
+	@echo "building theseus: minutes the first time (the log: $(BUILD)/install.log)"
+	@$(call pip_install,--no-build-isolation -e '.[bench]')
 	@touch $@
 
 $(VENV)/.finetune: $(VENV)/.demo
-	@echo "installing Hugging Face's libraries"
-	@$(call pip_install,--no-build-isolation -e '.[finetune]')
+	@echo "installing PyTorch and Hugging Face's libraries"
+	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)testbed$(comma)finetune]')
+	@touch $@
+
+$(VENV)/.pytest: $(VENV)/.demo
+	@echo "installing pytest"
+	@$(call pip_install,hypothesis pytest pytest-timeout pytest-xdist)
 	@touch $@
 
 # lz4 comes first: where it has no wheel, as for Python 3.15, pip compiles it, and must fetch its build tools for that.
 $(VENV)/.dev: $(VENV)/.demo
-	@$(BIN)/python -c 'import sys; sys.exit(sys.version_info < (3, 11) and "The tests need Python 3.11 or newer: make distclean, then make PYTHON=python3.15 ...")'
-	@echo "installing the test and lint tools"
+	@echo "installing PyTorch, and the test and lint tools"
 	@$(call pip_install,lz4)
 	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)bench$(comma)testbed$(comma)finetune$(comma)dev]')
 	@touch $@
@@ -324,4 +357,12 @@ $(CUDA_VENV)/.made: benchmarks/rigs/requirements.txt benchmarks/rigs/requirement
 	@$(or $(wildcard $(BIN)/python),$(PYTHON)) -m venv --clear $(CUDA_VENV)
 	@$(CUDA_VENV)/bin/pip --disable-pip-version-check install -q -c constraints.txt -r benchmarks/rigs/requirements.txt
 	@$(CUDA_VENV)/bin/pip --disable-pip-version-check install -q --no-deps -r benchmarks/rigs/requirements-no-deps.txt
+	@touch $@
+
+# PyTorch's CUDA builds for older releases of NCCL. They have no wheels for the newest Python.
+$(BUILD)/torch-%/.made: benchmarks/rigs/requirements-torch.txt | python3.12
+	@echo "installing PyTorch $* into $(@D)"
+	@$(OLD_PYTHON) -m venv --clear $(@D)
+	@$(@D)/bin/pip --disable-pip-version-check install -q -c constraints.txt -r $<
+	@$(@D)/bin/pip --disable-pip-version-check install -q --no-deps torch==$*
 	@touch $@

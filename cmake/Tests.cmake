@@ -103,6 +103,12 @@ endfunction()
 theseus_simulation(control_plane bootstrap)
 theseus_simulation(rdma_paths net_plugin)
 
+if(THESEUS_SANITIZE MATCHES "address")
+  # A program of its own, so that `make asan-simulations` need not compile the transport's other tests.
+  theseus_test_program(transport_simulation "${PROJECT_SOURCE_DIR}/tests/unit/transport/simulation_test.cc")
+  target_link_libraries(test_transport_simulation PRIVATE theseus_transport GTest::gtest GTest::gtest_main)
+endif()
+
 file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/emu/*.cc")
 if(sources)
   theseus_test_program(emu ${sources})

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import tempfile
+from pathlib import Path
 from typing import Any
 
 import pytest
 import sampling
+import stages
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
@@ -36,12 +38,30 @@ settings.load_profile("any-machine")
 LONGEST_FIRST = ("torch/", "unit/test_readme_commands.py", "cluster/", "device/", "unit/cli/", "process/", "emu/")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--stage", choices=stages.NAMES, help="only the tests of this default stage of CI")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare each worker of a stage the imports of the other stages' files."""
+    stage, name = config.getoption("stage"), collection_path.name
+    if stage and (name.endswith("_test.cc") or (name.startswith("test_") and name.endswith(".py"))):
+        file = collection_path.relative_to(config.rootpath / "tests").as_posix()
+        return not stages.may_have_tests_in(stage, file) or None
+    return None
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark the items before -m selects among them, and put the long ones first."""
     sampling.mark(items)
-    config.hook.pytest_deselected(items=[item for item in items if not sampling.is_selected(item)])
-    items[:] = filter(sampling.is_selected, items)
+    stage = config.getoption("stage")
+
+    def is_selected(item: pytest.Item) -> bool:
+        return sampling.is_selected(item) and (stage is None or sampling.stage_of(item) == stage)
+
+    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
+    items[:] = filter(is_selected, items)
     items.sort(key=lambda item: [not item.nodeid.startswith(f"tests/{path}") for path in LONGEST_FIRST])
 
 

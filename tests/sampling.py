@@ -1,10 +1,10 @@
 """Decides where each test runs. The Makefile selects by these markers; a plain `pytest` runs everything.
 
-- No marker: `make test`.
-- `slow`: CI's stage `slow`. Use it for a test of several CPU seconds, where quicker tests cover the feature.
-- `realtime`: CI's stage `scenarios`, with nothing beside it. Use it if the outcome depends on real rates or timers.
-- `nvidia`: CI's stages `nccl` and `training`, which install NVIDIA's NCCL and PyTorch's CUDA build.
-- `exhaustive`: only `.ci/run all`. Use it for a test that is too long for the default stages.
+- No marker: `make test`, or the stage of CI that stages.py gives its file.
+- `slow`: `make test-slow`. Use it for a test of several CPU seconds, where quicker tests cover the feature.
+- `realtime`: `make test-scenarios`, with nothing beside it. Use it if the outcome depends on real rates or timers.
+- `nvidia`: `make test-nvidia` and `make test-training`, which install NVIDIA's NCCL and PyTorch's CUDA build.
+- `exhaustive`: the same targets with ALL=1. Use it for a test that is too long to run with the others.
 - `sample(n)` keeps n cases of a parametrized test, chosen to cover as many parameter values as possible. Half of them
   become `slow`, and the cases outside the sample `exhaustive`. The choice depends on the parameters alone.
 
@@ -22,6 +22,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 import pytest
+import stages
 from hypothesis import is_hypothesis_test
 
 SAMPLE = os.environ.get("THESEUS_TEST_SAMPLE") == "1"
@@ -83,6 +84,10 @@ def is_selected(item: pytest.Item) -> bool:
     if item.get_closest_marker("exhaustive"):
         return not SAMPLE
     return not REST or bool(item.get_closest_marker("sized")) or is_hypothesis_test(getattr(item, "obj", None))
+
+
+def stage_of(item: pytest.Item) -> str | None:
+    return stages.stage_of(item.nodeid.removeprefix("tests/"), {marker.name for marker in item.iter_markers()})
 
 
 def covering(cases: Sequence[Mapping[str, object]], count: int) -> list[int]:

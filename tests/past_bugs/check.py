@@ -30,7 +30,7 @@ class Copy:
             "PYTHONPATH": str(folder),
             "THESEUS_BUILD_DIR": str(folder / "build"),
             "THESEUS_TEST_REAL_NCCL": str(ROOT / "build" / "nccl"),
-            "THESEUS_TEST_SAMPLE": "1",  # so that only what the default CI runs can find a bug
+            "THESEUS_TEST_SAMPLE": "1",  # test_bugs.py checks that the default CI runs these
         }
         self.is_library_stale = True
         self.build_library()

@@ -50,7 +50,7 @@ def commands(page: Path) -> list[str]:
 
 
 TUTORIAL = ROOT / "docs" / "tutorial.md"  # its commands depend on each other
-# These jobs take long, mostly for imports. The default stages of CI keep the one with Trainer.
+# These jobs take long, mostly for imports. The sample keeps the one with Trainer.
 EXHAUSTIVE = re.compile(r"\b(plain|accelerated|lit|zero|02_pytorch_ddp|07_hermod_priorities)\.py$")
 CASES = [
     pytest.param(

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from sampling import MARKED, covering
+from stages import NAMES
 
 TESTS = Path(__file__).resolve().parents[1]
 
@@ -54,3 +55,14 @@ def test_every_pattern_marks_a_test():
         pytest.skip("the C++ tests are not built: run make tests-build")
     names = re.findall(r"^tests/(.*)", output, re.MULTILINE)
     assert [pattern for each in MARKED.values() for pattern in each if not fnmatch.filter(names, pattern)] == []
+
+
+def ids_in(output):
+    return sorted(re.findall(r"^tests/(.*::.*)", output, re.MULTILINE))
+
+
+@pytest.mark.slow
+def test_every_quick_test_is_in_one_default_stage():
+    quick = ("-m", "not (slow or realtime or nvidia)")
+    by_stage = [collected("1", f"--stage={stage}", *quick) for stage in NAMES]
+    assert ids_in("".join(by_stage)) == ids_in(collected("1", *quick))
