@@ -352,11 +352,6 @@ class KernelFiles:
     def store(self, key: bytes, image: bytes, /) -> None: ...
     def load(self, key: bytes, /) -> bytes | None: ...
 
-# Seconds and messages (sent and received, a rank); costs in seconds (csrc/context/agreement_cost.h).
-def simulate_agreement(
-    ranks: int, ranks_per_host: int, changes: bool, local: float, remote: float, handling: float
-) -> dict[str, float]: ...
-
 # The logic of the torch backend (csrc/process_group/group.h).
 # Address, type, bytes of an element, sizes, strides, conjugate, negative.
 _TensorDescription = tuple[int, str, int, Sequence[int], Sequence[int], bool, bool]

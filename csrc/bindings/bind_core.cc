@@ -22,7 +22,6 @@ PYBIND11_MODULE(_core, module) {
   bind_kernels(module);
   bind_policy(module);
   bind_publish(module);
-  bind_agreement(module);
   bind_calls(module);
   bind_flows(module);
   bind_context(module);

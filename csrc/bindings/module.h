@@ -13,7 +13,6 @@ pybind11::object error_of(const Status& status);
 // From a theseus_py.gpu_model.Gpus, or None for host memory.
 GpuProfile gpu_profile_of(const pybind11::handle& gpus);
 
-void bind_agreement(pybind11::module_& module);
 void bind_context(pybind11::module_& module);
 void bind_driver(pybind11::module_& module);
 void bind_errors(pybind11::module_& module);
