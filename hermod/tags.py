@@ -73,7 +73,7 @@ def _names_in_nccl(group: Any) -> list[str]:
         return []
     config = backend.options.config
     if not hasattr(config, "comm_name"):
-        raise TypeError("bind: this torch does not name its NCCL communicators; use one built for NCCL 2.27 or newer")
+        raise TypeError("bind: this torch does not name its NCCL communicators; use PyTorch 2.14 or newer")
     # Which default torch uses depends on its backend and release. Both are unique to the group. The name that
     # no communicator takes stays bound until the process ends.
     defaults = f"{group.group_desc}:{group.group_name}", group.group_name
