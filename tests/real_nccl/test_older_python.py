@@ -14,7 +14,7 @@ pytestmark = pytest.mark.skipif(bool(missing()), reason="there is no testbed: in
 def test_the_job_outlives_a_nic_and_the_hook_does_nothing(newest):
     """NCCL alone would wait for the NIC for ever."""
     if not shutil.which("python3.11"):
-        pytest.skip("python3.11 is missing: apt install python3.11")
+        pytest.skip("python3.11 is missing: install python3.11")
     program = ["python3.11", "-W", "error", str(Path(__file__).with_name("older_python_rank.py"))]
     with Cluster(newest, hosts=2, ranks_per_host=2, rate="50Mbit") as cluster:
 
