@@ -101,7 +101,10 @@ function(theseus_simulation name layer)
   target_link_libraries(test_${name} PRIVATE theseus_${layer} GTest::gtest GTest::gtest_main)
 endfunction()
 theseus_simulation(control_plane bootstrap)
-theseus_simulation(rdma_paths net_plugin)
+# With the plugin's objects instead of its library, which would build the runtime too: the plugin does not call that.
+theseus_simulation(rdma_paths engines)
+target_sources(test_rdma_paths PRIVATE $<TARGET_OBJECTS:theseus_net_plugin>)
+set_target_properties(theseus_net_plugin PROPERTIES OPTIMIZE_DEPENDENCIES ON)
 
 if(THESEUS_SANITIZE MATCHES "address")
   # A program of its own, so that `make asan-simulations` need not compile the transport's other tests.
