@@ -42,6 +42,15 @@ std::string file_at(const void* address) {
   return path.string() + " " + std::to_string(std::filesystem::file_size(path, none));
 }
 
+// NCCL passes over a plugin that has only newer versions of the net interface.
+int newest_interface_of(int release) {
+  constexpr std::pair<int, int> kVersionBefore[] = {{22400, 8}, {22600, 9}, {22800, 10}, {23000, 11}};
+  for (const auto& [next_release, version] : kVersionBefore) {
+    if (release < next_release) return version;
+  }
+  return kNewestExportedVersion;
+}
+
 Result<nccl::NetSurvey> survey_own_transport(const Process& process, const std::string& named, int release) {
   const RdmaOffer& rdma = process.self.rdma;
   if (!rdma.usable && !nccl::is_word(named, "Socket") && !settings::ib_disable() &&
@@ -78,7 +87,7 @@ class SteeredPlugin final : public nccl::NetPlugin {
       return Status::usage("NCCL_NET_PLUGIN lists several plugins (THESEUS_NET_PLUGIN_NEXT names the one to wrap)");
     }
     const std::string named = nccl::setting_of_nccl("NCCL_NET");
-    const SiteLibrary site = find_site_library(kNewestExportedVersion, named);
+    const SiteLibrary site = find_site_library(newest_interface_of(release), named);
     const nccl::OpenLibrary closed(site.handle);  // if ours is not installed, NCCL must be able to unload it
     if (site.net == nullptr) return survey_own_transport(*process, named, release);
     return nccl::NetSurvey{name_in(site.net), true,

@@ -165,6 +165,14 @@ def test_a_sites_plugin_without_a_network_leaves_nccls_transport(of_users, tmp_p
         assert "THESEUS_NET_PLUGIN_NEXT=none" in hosts.said()
 
 
+@rare
+def test_a_sites_plugin_counts_only_if_the_release_knows_its_version(of_users, tmp_path):
+    site = {"NCCL_NET_PLUGIN": build_sockets(tmp_path / "site.so", 12), "SITE_NICS": "eth0,eth1"}
+    with Hosts(of_users, tmp_path / "verdicts") as hosts:
+        assert hosts.networks([ACROSS], site) == ["Sockets" if of_users.version >= (2, 30) else "Theseus"]
+        assert hosts.counts(CARRIES) == [1]
+
+
 @pytest.mark.parametrize("settings", [{}, pytest.param({"NCCL_NET": "Theseus"}, marks=rare)], ids=["default", "named"])
 def test_the_plugin_outlives_the_last_communicator(of_users, tmp_path, settings):
     with Hosts(of_users, tmp_path) as hosts:

@@ -98,9 +98,26 @@ def test_a_slow_gpu_is_named_on_each_release_under_theseus(of_users):
 
 def test_stamps_end_before_the_calls_that_they_would_break(of_users):
     """With stamps, NCCL 2.27 fails at the messages of two protocols in one group."""
-    with Cluster(of_users, hosts=2, ranks_per_host=2, rate=None) as cluster:
+    with Cluster(of_users, hosts=1, ranks_per_host=4, rate=None) as cluster:
         settings = PATH | {"THESEUS_PROFILER_KERNELS": "on", "NCCL_MAX_P2P_NCHANNELS": "1"}
         cluster.start("real_nccl.cases.sums_around_calls_that_take_no_stamps", UNDER_THESEUS, settings)
+        cluster.results(120)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("case", "arguments"),
+    [
+        ("network_cases.sums_in_groups", {"groups": [[0, 1]], "splits": True}),
+        ("network_cases.sums_with_a_restart", {}),
+        ("cases.groups_over_two_communicators", {}),
+        ("cases.abort_ends_a_kernel", {}),
+        ("cases.graph_launched_again", {}),
+    ],
+)
+def test_communicators_with_stamps_begin_and_end_as_others(of_users, case, arguments):
+    with Cluster(of_users, hosts=2, ranks_per_host=1, rate=None) as cluster:
+        cluster.start(f"real_nccl.{case}", UNDER_THESEUS, PATH | {"THESEUS_PROFILER_KERNELS": "on"}, **arguments)
         cluster.results(120)
 
 
