@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import itertools
-import os
 import time
 from collections.abc import Callable
 from ctypes import c_void_p
@@ -14,8 +13,6 @@ import numpy as np
 from benchmarks.rigs.binding import SUM, Array, pointer, size
 from benchmarks.rigs.machine import LIBRARIES
 from benchmarks.rigs.rank import FLOAT32, INT32, Rank, all_reduce
-
-LONGEST = 16 << 20  # bytes
 
 CheckedCall = tuple[Callable[[], int], Callable[[Array], Array]]
 
@@ -67,54 +64,6 @@ def collective(rank: Rank, comm: c_void_p, name: str, data: Array, result: Array
 
     function = getattr(rank.nccl, "nccl" + name)
     return lambda: function(pointer(data), pointer(result), *arguments, comm, rank.stream), expected
-
-
-def skewed_all_to_all(rank: Rank, comm: c_void_p, data: Array, result: Array) -> CheckedCall:
-    """As collective(). Every rank sends a block to the first rank of each host, and nothing to the others."""
-    ranks, block, per_host = rank.ranks, len(data) // rank.ranks, int(os.environ["LOCAL_WORLD_SIZE"])
-    counts = [block if peer % per_host == 0 else 0 for peer in range(ranks)]
-
-    def call() -> int:
-        rank.nccl.ncclGroupStart()
-        for peer in range(ranks):
-            there, here = pointer(data[peer * block :]), pointer(result[peer * block :])
-            rank.nccl.ncclSend(there, size(counts[peer]), FLOAT32, peer, comm, rank.stream)
-            rank.nccl.ncclRecv(here, size(counts[rank.number]), FLOAT32, peer, comm, rank.stream)
-        return int(rank.nccl.ncclGroupEnd())
-
-    def expected(values: Array) -> Array:
-        return np.concatenate([values[rank.number * block :][: counts[rank.number]] + peer for peer in range(ranks)])
-
-    return call, expected
-
-
-def as_told(rank: Rank) -> None:
-    """Makes and checks the call that each file "order" + a number names, and prints when it began and ended.
-
-    With the word "warm" in the file, an equal call precedes it, and uses up the bursts that idle NICs allow.
-    """
-    comm = rank.join()
-    data, result = (rank.on_gpu(np.zeros(LONGEST // 4, np.float32)) for _ in range(2))
-    for number in itertools.count(1):
-        while not (order := rank.folder / f"order{number}").exists():
-            time.sleep(0.01)
-        name, length, *warm = order.read_text().split()
-        count = int(length) // 4
-        values = np.arange(count) % 97 + number
-        data[:count] = values + rank.number
-        if name == "AllToAllV":
-            call, result_for = skewed_all_to_all(rank, comm, data[:count], result)
-        else:
-            call, result_for = collective(rank, comm, name, data[:count], result)
-        expected = result_for(values)
-        rank.meet()
-        for _ in range(2 if warm else 1):
-            result[:count], began = -1, time.monotonic()
-            rank.check(call())
-            rank.synchronize()
-        ended = time.monotonic()
-        assert (result[: len(expected)] == expected).all(), f"call {number}, {name}, has a wrong result"
-        print(f"call {number} {began} {ended}", flush=True)
 
 
 def counted(rank: Rank, calls: list[tuple[str, int]], kernel: str) -> list[list[int]]:

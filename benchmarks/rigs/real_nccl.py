@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from benchmarks.rigs import jobs
-from benchmarks.rigs.cluster import NAMED_HOST, Cluster
+from benchmarks.rigs.cluster import NAMED_HOST
 from benchmarks.rigs.machine import ROOT, RealNccl
 from theseus_py.drop_in import NET_PLUGIN, library_path
 
@@ -28,11 +28,6 @@ def lacking(version: str = NEWEST) -> str | None:
 def release(version: str = NEWEST) -> RealNccl:
     """Returns the NCCL that the ranks use."""
     return RealNccl(_INSTALLED / version)
-
-
-def cluster_of(hosts: int, ranks_per_host: int, rate: str | float | None) -> Cluster:
-    """Returns a testbed with a GPU and a NIC for each rank."""
-    return Cluster(release(), hosts, ranks_per_host, rate)
 
 
 def rank_of(

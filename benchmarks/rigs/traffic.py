@@ -2,45 +2,17 @@
 
 from __future__ import annotations
 
-import itertools
 import time
 from ctypes import byref, c_void_p
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from benchmarks.rigs.binding import SUM, pointer, size
-from benchmarks.rigs.rank import FLOAT32, Rank, all_reduce
+from benchmarks.rigs.rank import FLOAT32, Rank
 
 # The kinds of traffic of theseusSetCoflow.
 NONE, EP, PP, DP = range(4)
-
-
-def _is_paused(file: str, step: int) -> bool:
-    try:
-        return step >= int(Path(file).read_text())
-    except FileNotFoundError:
-        return False
-
-
-def data_parallel(rank: Rank, count: int, compute: float, times: str, pause: str) -> None:
-    """Computes and sums until it is killed. The files are those of benchmarks/leveller/leveller_rank.py."""
-    comm, data = rank.join(), rank.on_gpu(np.zeros(count, np.float32))
-    for step in itertools.count():
-        while _is_paused(pause, step):
-            time.sleep(0.005)
-        begin = time.monotonic()
-        data[:] = step % 100
-        time.sleep(max(0.0, begin + compute - time.monotonic()))
-        rank.check(all_reduce(rank, comm, data))
-        rank.synchronize()
-        assert (data == step % 100 * rank.ranks).all()
-        end = time.monotonic()
-        if rank.number == 0:
-            print(f"iter {step}: loss 1.0, time {(end - begin) * 1e3:.2f}ms, mfu -100.00%", flush=True)
-            with open(times, "a") as ends:
-                ends.write(f"{end:.6f}\n")
 
 
 class Stage:
