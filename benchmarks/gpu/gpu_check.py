@@ -1,6 +1,6 @@
-"""The parts of `theseus check --thorough`, and the tests of the CUDA driver's contract, in one table.
+"""Everything that a machine with a GPU can show, in one table: `make hardware` runs this.
 
-It takes at most 6 minutes. Those tests and the model of NCCL are only in the sources, so the command lacks them.
+To `theseus check --thorough` it adds the driver's contract, real training, and programs beside NCCL alone.
 """
 
 from __future__ import annotations
@@ -8,7 +8,9 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import asdict
@@ -17,18 +19,21 @@ from typing import Any
 
 from benchmarks.gpu import references
 from benchmarks.gpu.contract import SUITES
+from benchmarks.hardware import situations
 from benchmarks.harness import describe, in_words, parser, write_json
+from benchmarks.rigs import real_nccl, training
+from benchmarks.rigs.cluster import THESEUS
 from theseus_py import device, gpu_model
 from theseus_py.check.gpu.collectives import beside_model
 from theseus_py.check.gpu.data import Case
-from theseus_py.check.gpu.parts import BUDGET, Plan, parts_of
+from theseus_py.check.gpu.parts import Plan, parts_of
 from theseus_py.check.row import BAD, GOOD, LEFT_OUT, Row
 from theseus_py.check.runner import Part, run_parts, run_together
 from theseus_py.errors import TheseusError
 
 TEST_DRIVERS = Path(__file__).resolve().parents[2] / "build" / "tests" / "test_drivers"
 LOOK_SECONDS = 60.0
-QUICK_BUDGET = 100.0
+BUDGET, QUICK_BUDGET = 440.0, 100.0
 
 
 def arguments() -> argparse.Namespace:
@@ -38,13 +43,14 @@ def arguments() -> argparse.Namespace:
     made.add_argument("--out", type=Path, metavar="FILE", help="also write the table to FILE, as Markdown")
     made.add_argument("--emulated", action="store_true", help="on emulated GPUs, small: checks this script, not a GPU")
     made.add_argument("--parts", nargs="+", metavar="NAME", help="only the parts whose names begin so")
+    made.add_argument("--contract", type=Path, default=TEST_DRIVERS, metavar="PROGRAM", help="the driver's tests")
     made.add_argument("--list", action="store_true", help="name the parts, and run none")
     made.add_argument(
         "--seconds", type=float, help=f"for all parts: {BUDGET:.0f} if not given, {QUICK_BUDGET:.0f} quick"
     )
     given = made.parse_args()
     given.emulated = given.emulated or os.environ.get("THESEUS_DEVICE") == "cuda-emu"
-    given.seconds = given.seconds or (QUICK_BUDGET if given.quick else BUDGET)
+    given.seconds = given.seconds or Plan(given.emulated, given.quick, 1).limit(QUICK_BUDGET if given.quick else BUDGET)
     return given
 
 
@@ -59,12 +65,47 @@ def list_gpus() -> Iterator[Row]:
     yield Row("GPUs", "all", values={"gpus": gpus, "compiler": compiler})
 
 
-def all_parts(plan: Plan) -> Iterator[Part]:
+def look_at_gpus(kind: str) -> dict[str, Any] | None:
+    """Selects a value of THESEUS_DEVICE for all parts, and returns what list_gpus finds. Says why if there are none."""
+    os.environ["THESEUS_DEVICE"] = kind
+    (looked,) = run_together([Part("GPUs", "benchmarks.gpu.gpu_check", "list_gpus", LOOK_SECONDS)], LOOK_SECONDS)
+    if looked.failure:
+        print(f"No GPU to check: {looked.failure}")
+        return None
+    return looked.rows[0].values
+
+
+def as_a_user() -> Iterator[Row]:
+    """A part: `theseus check` with a report, which also reads NVML under load. Its verdicts are not kept."""
+    with tempfile.TemporaryDirectory() as folder:
+        command, settings = [*THESEUS, "check", "--output", f"{folder}/report"], {"THESEUS_CHECK_DIR": folder}
+        done = subprocess.run(command, env=training.inherited() | settings, capture_output=True, text=True, check=False)
+    said = done.stdout + done.stderr
+    verdict, note = (GOOD, "") if done.returncode == 0 else (BAD, " ".join(said.split())[-400:])
+    yield Row("theseus check", "it passes, and finds no fault", verdict, note=note, values={"said": said})
+
+
+def beside_nccl(plan: Plan, state: Path) -> Iterator[Part]:
+    """The parts that need NVIDIA's NCCL. Emulated, they run on the emulated GPU machine, with `state` as its folder."""
+    if not plan.quick:
+        arguments = {"gpus": plan.gpus, "emulated": plan.emulated, "seconds": plan.limit(50)}
+        yield Part("training", "benchmarks.hardware.training", "compare", plan.limit(150), arguments)
+    machine = real_nccl.release().environment(state) | {"THESEUS_DEVICE": "cuda"} if plan.emulated else {}
+    for number in range(len(situations.ALL)):
+        arguments = {"number": number, "seconds": plan.limit(12)}
+        yield Part("situations", "benchmarks.hardware.ways", "compare", plan.limit(28), arguments, machine)
+    if not plan.emulated:
+        yield Part("theseus check", "benchmarks.gpu.gpu_check", "as_a_user", 60)
+
+
+def all_parts(plan: Plan, contract: Path, state: Path) -> Iterator[Part]:
     """The contract comes first, since the others stand on it."""
-    tests = {"program": str(TEST_DRIVERS), "driver": "emulator" if plan.emulated else "real"}
+    tests = {"program": str(contract), "driver": "emulator" if plan.emulated else "real"}
     for name, suite in SUITES.items():
         part = {"part": f"contract: {name}", "suite": suite, **tests}
         yield Part(part["part"], "benchmarks.gpu.contract", "run_suite", plan.limit(25), part)
+    if not (plan.emulated and training.lacking()):
+        yield from beside_nccl(plan, state)
     yield from parts_of(plan)
 
 
@@ -129,16 +170,18 @@ def summary(rows: list[Row], seconds: float) -> str:
 
 def main() -> int:
     """Run the parts and print the table."""
-    given = arguments()
-    os.environ["THESEUS_DEVICE"] = "cuda-emu" if given.emulated else "cuda"
-    (looked,) = run_together([Part("GPUs", "benchmarks.gpu.gpu_check", "list_gpus", LOOK_SECONDS)], LOOK_SECONDS)
-    if looked.failure:
-        print(f"No GPU to check: {looked.failure} (--emulated runs the same on emulated ones.)")
-        return 1 if given.check else 0
-    found = looked.rows[0].values
+    with tempfile.TemporaryDirectory() as state:
+        return check(arguments(), Path(state))
+
+
+def check(given: argparse.Namespace, state: Path) -> int:
+    """Returns the exit status."""
+    start = time.monotonic()
+    if (found := look_at_gpus("cuda-emu" if given.emulated else "cuda")) is None:
+        return int(given.check)
     plan = Plan(given.emulated, given.quick, len(found["gpus"]))
     wanted = tuple(given.parts) if given.parts else ("",)
-    parts = [part for part in all_parts(plan) if part.name.startswith(wanted)]
+    parts = [part for part in all_parts(plan, given.contract, state) if part.name.startswith(wanted)]
     if given.list:
         print("\n".join(f"{part.name}: {part.seconds:.0f} s at most" for part in parts))
         return 0
@@ -147,12 +190,13 @@ def main() -> int:
     rows: list[Row] = []
 
     def on_start(part: Part, number: int) -> None:
-        print(f"[{number + 1}/{len(parts)}] {part.name}", file=sys.stderr, flush=True)
+        print(f"[{number + 1}/{len(parts)}] {time.monotonic() - start:3.0f} s: {part.name}", file=sys.stderr)
 
-    start = time.monotonic()
-    run_parts(parts, given.seconds, lambda row: rows.append(beside_nccls_model(row, found["gpus"])), on_start)
+    left = given.seconds - (time.monotonic() - start)
+    run_parts(parts, left, lambda row: rows.append(beside_nccls_model(row, found["gpus"])), on_start)
     end = summary(rows, time.monotonic() - start)
     if given.out is not None:
+        given.out.parent.mkdir(parents=True, exist_ok=True)
         given.out.write_text("\n\n".join([*said, markdown(rows), end]) + "\n")
     write_json(given.json, {"machine": describe(), **found, "rows": [json.loads(row.to_line()) for row in rows]})
     print(text(rows))

@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -28,6 +29,7 @@ _RANKS_SHARE_A_GPU = (
     "arithmetic.against_host",
     "bandwidth.plan_blocks",
     "collectives.one_gpu",
+    "drawn.run",
     "kernel_modes.measure_mode",
 )
 
@@ -148,6 +150,12 @@ class _Process:
 
 # Takes (seat, unique id) of this host's parts that are ready, and returns the ids of the groups that are whole.
 Exchange = Callable[[list[tuple[Seat, str]]], Mapping[str, str]]
+
+
+def whole_groups(ready: list[tuple[Seat, str]]) -> Mapping[str, str]:
+    """The exchange among parts that are all on this host."""
+    present = Counter(seat.group for seat, _ in ready)
+    return {seat.group: made for seat, made in ready if seat.rank == 0 and present[seat.group] == seat.ranks}
 
 
 def run_together(parts: Sequence[Part], seconds: float, exchange: Exchange | None = None) -> list[Outcome]:

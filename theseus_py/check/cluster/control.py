@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
@@ -12,7 +11,7 @@ import msgspec
 import numpy as np
 
 from theseus_py import Communicator, _core, settings
-from theseus_py.check.runner import Outcome, Part, Seat, run_together
+from theseus_py.check.runner import Outcome, Part, Seat, run_together, whole_groups
 from theseus_py.check.worker import FIXED_SCHEDULES
 from theseus_py.launch import Place
 
@@ -76,9 +75,7 @@ class Control:
         return [next(by_rank[rank]) for rank, _ in step]
 
     def _exchange(self, ready: list[tuple[Seat, str]]) -> Mapping[str, str]:
-        offers = [offer for each in self.gather(ready, list[tuple[Seat, str]]) for offer in each]
-        present = Counter(seat.group for seat, _ in offers)
-        return {seat.group: made for seat, made in offers if seat.rank == 0 and present[seat.group] == seat.ranks}
+        return whole_groups([offer for each in self.gather(ready, list[tuple[Seat, str]]) for offer in each])
 
     def close(self) -> None:
         """Waits for all, because a launcher may kill the others when the first one exits with an error."""

@@ -29,7 +29,7 @@ def expect(condition: bool, otherwise: str) -> None:
 def held(driver: _core.Driver, stream: int) -> Iterator[None]:
     """Blocks the stream's work until the end of the block, for at most 10 s."""
     gate = threading.Event()
-    driver.call_host(0, stream, lambda: gate.wait(10.0))
+    driver.call_host(driver.current_device(), stream, lambda: gate.wait(10.0))
     try:
         yield
     finally:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from theseus_py import device
+from theseus_py.dtypes import DataType, size_of
 from theseus_py.perf.collectives import COLLECTIVES, Shape
 from theseus_py.perf.values import ELEMENT_TYPES, PERIOD, Problem
 
@@ -20,12 +21,13 @@ _WINDOWS = 16
 
 @dataclass(frozen=True)
 class Case:
-    """A collective of float32 over `ranks`, for a row of `elements` (see CollectiveKind.shape)."""
+    """A collective over `ranks`, for a row of `elements` (see CollectiveKind.shape)."""
 
     collective: str
     ranks: int
     elements: int
     root: int = 0
+    element: DataType = DataType.FLOAT32  # `fill` and `wrong_elements` know no other
 
     def shape(self, rank: int) -> Shape:
         return COLLECTIVES[self.collective].shape(self.elements, self.ranks, rank)
@@ -33,7 +35,7 @@ class Case:
     @property
     def bytes(self) -> int:
         """Of the larger buffer of a rank, as nccl-tests counts them."""
-        return self.shape(0).largest * 4
+        return self.shape(0).largest * size_of(self.element)
 
     @property
     def bus_factor(self) -> float:

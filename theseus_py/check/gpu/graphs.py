@@ -3,11 +3,25 @@
 from __future__ import annotations
 
 import ctypes
+from functools import cache
 from typing import Any, Protocol
 
 from theseus_py import _core
 
 _THREAD_LOCAL = 1  # CU_STREAM_CAPTURE_MODE_THREAD_LOCAL
+
+
+@cache
+def _libcuda() -> ctypes.CDLL:
+    return ctypes.CDLL("libcuda.so.1")
+
+
+def cuda(name: str, *arguments: Any) -> None:
+    """Calls a function of the driver. Raises RuntimeError if it fails, and AttributeError if the driver lacks it."""
+    if code := getattr(_libcuda(), name)(*arguments):
+        text = ctypes.c_char_p()
+        _libcuda().cuGetErrorString(code, ctypes.byref(text))
+        raise RuntimeError(f"{name}: {(text.value or b'unknown').decode()} ({code})")
 
 
 class Graphs(Protocol):
@@ -35,30 +49,22 @@ class EmulatedGraphs:
 
 
 class CudaGraphs:
-    """Those of libcuda.so.1, which the library has loaded. Graphs live until the process ends."""
+    """Those of libcuda.so.1. Graphs live until the process ends."""
 
     def __init__(self, driver: _core.Driver, ordinal: int) -> None:
         driver.set_current_device(ordinal)  # these calls need a context
-        self._cuda = ctypes.CDLL("libcuda.so.1")
-
-    def _call(self, name: str, *arguments: Any) -> None:
-        code = getattr(self._cuda, name)(*arguments)
-        if code != 0:
-            text = ctypes.c_char_p()
-            self._cuda.cuGetErrorString(code, ctypes.byref(text))
-            raise RuntimeError(f"{name}: {(text.value or b'unknown').decode()} ({code})")
 
     def begin(self, stream: int) -> None:
-        self._call("cuStreamBeginCapture_v2", ctypes.c_void_p(stream), ctypes.c_int(_THREAD_LOCAL))
+        cuda("cuStreamBeginCapture_v2", ctypes.c_void_p(stream), ctypes.c_int(_THREAD_LOCAL))
 
     def end(self, stream: int) -> Any:
         graph, executable = ctypes.c_void_p(), ctypes.c_void_p()
-        self._call("cuStreamEndCapture", ctypes.c_void_p(stream), ctypes.byref(graph))
-        self._call("cuGraphInstantiateWithFlags", ctypes.byref(executable), graph, ctypes.c_ulonglong(0))
+        cuda("cuStreamEndCapture", ctypes.c_void_p(stream), ctypes.byref(graph))
+        cuda("cuGraphInstantiateWithFlags", ctypes.byref(executable), graph, ctypes.c_ulonglong(0))
         return executable
 
     def replay(self, graph: Any, stream: int) -> None:
-        self._call("cuGraphLaunch", graph, ctypes.c_void_p(stream))
+        cuda("cuGraphLaunch", graph, ctypes.c_void_p(stream))
 
 
 def graphs_of(driver: _core.Driver, ordinal: int) -> Graphs:

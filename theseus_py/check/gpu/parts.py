@@ -58,6 +58,7 @@ def parts_of(plan: Plan) -> Iterator[Part]:
         yield Part("behaviour", "theseus_py.check.gpu.behaviour", "run", plan.limit(15), {"number": number})
     types = {"types": ["BFLOAT16"] if plan.emulated or plan.quick else []}
     yield Part("arithmetic", "theseus_py.check.gpu.arithmetic", "against_host", plan.limit(45), types)
+    yield from _drawn(plan)
     yield from _bandwidth(plan)
     for ranks in (2,) if plan.quick or plan.emulated else (2, 4):
         for collective in COLLECTIVES:
@@ -68,6 +69,19 @@ def parts_of(plan: Plan) -> Iterator[Part]:
             )
     yield from _processes_and_nccl(plan)
     yield from _kernels(plan)
+
+
+def _drawn(plan: Plan) -> Iterator[Part]:
+    """On each way between two GPUs of a host."""
+    calls, size = (100, 256 * _KIB) if plan.emulated else (2_000 if plan.quick else 10_000, 8 * _MIB)
+    for way, ranks, share, settings in (
+        ("GPU memory", 2, 1, {}),
+        ("GPU memory", max(4, plan.gpus), 1, {}),
+        ("pinned memory", 3, 4, {"NCCL_P2P_DISABLE": "1"}),
+        ("TCP", 3, 10, {"THESEUS_SHM": "0"}),
+    ):
+        arguments = {"way": way, "collectives": COLLECTIVES, "ranks": ranks, "size": size, "calls": calls // share}
+        yield Part("drawn calls", "theseus_py.check.gpu.drawn", "run", plan.limit(20), arguments, settings)
 
 
 def _bandwidth(plan: Plan) -> Iterator[Part]:

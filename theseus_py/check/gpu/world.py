@@ -6,6 +6,7 @@ import ctypes
 import os
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 import numpy as np
@@ -38,6 +39,11 @@ class World(Protocol):
     def close(self) -> None: ...
 
 
+def _settle_kernels(devices: Sequence[int]) -> None:
+    for ordinal in sorted(set(devices)):
+        _core.settle_kernels(device.driver(), ordinal)
+
+
 class OurWorld:
     """theseus_py's."""
 
@@ -54,20 +60,19 @@ class OurWorld:
         else:
             name = "ALL_TO_ALL" if case.collective == "alltoall" else case.collective.upper()
             number = int(Collective[name])
-            core.run_plan(0, number, send, receive, case.shape(rank).count, _FLOAT, _SUM, case.root, stream)
+            core.run_plan(0, number, send, receive, case.shape(rank).count, case.element, _SUM, case.root, stream)
 
     def _exchange(self, case: Case, rank: int, send: int, receive: int) -> None:
         communicator, stream = self.communicators[rank], self.streams[rank]
-        communicator.send(_At(send, case.elements), (rank + 1) % case.ranks, stream=stream)
-        communicator.recv(_At(receive, case.elements), (rank - 1) % case.ranks, stream=stream)
+        communicator.send(_At(send, case.bytes), (rank + 1) % case.ranks, stream=stream)
+        communicator.recv(_At(receive, case.bytes), (rank - 1) % case.ranks, stream=stream)
 
     def run(self, calls: Callable[[], None]) -> None:
         with group():
             calls()
 
     def ready(self) -> None:
-        for ordinal in sorted(set(self.devices)):
-            _core.settle_kernels(device.driver(), ordinal)
+        _settle_kernels(self.devices)
 
     def close(self) -> None:
         for communicator in self.communicators:
@@ -75,12 +80,12 @@ class OurWorld:
 
 
 class _At:
-    """float32 elements at an address."""
+    """Bytes at an address."""
 
-    def __init__(self, address: int, elements: int) -> None:
+    def __init__(self, address: int, size: int) -> None:
         self.__cuda_array_interface__ = {
-            "shape": (elements,),
-            "typestr": "<f4",
+            "shape": (size,),
+            "typestr": "|u1",
             "data": (address, False),
             "strides": None,
             "version": 3,
@@ -118,28 +123,29 @@ class NcclWorld:
             self._nccl.ncclGetLastError.restype = ctypes.c_char_p
         self.devices = devices
         self.streams = [device.Stream(ordinal) for ordinal in devices]
-        self._handles = (ctypes.c_void_p * len(devices))()
+        self.handles = (ctypes.c_void_p * len(devices))()
         self.first_rank, self.ranks = 0, len(devices)
         if is_seated:
             device.set_current(devices[0])
             unique_id, self.ranks, self.first_rank = meet(self._create_id)
-            self._call("ncclCommInitRank", self._handles, self.ranks, _Id.from_buffer_copy(unique_id), self.first_rank)
+            self.ask("ncclCommInitRank", self.handles, self.ranks, _Id.from_buffer_copy(unique_id), self.first_rank)
         else:
-            self._call("ncclCommInitAll", self._handles, len(devices), (ctypes.c_int * len(devices))(*devices))
+            self.ask("ncclCommInitAll", self.handles, len(devices), (ctypes.c_int * len(devices))(*devices))
 
     def _create_id(self) -> bytes:
         made = _Id()
-        self._call("ncclGetUniqueId", ctypes.byref(made))
+        self.ask("ncclGetUniqueId", ctypes.byref(made))
         return bytes(made)
 
     def longest(self, seconds: float) -> float:
         """Of all ranks of a seated world."""
         value, stream = device.from_numpy(np.array([seconds], np.float32), self.devices[0]), self.streams[0]
-        at, end = ctypes.c_void_p(value.address), map(ctypes.c_void_p, (self._handles[0], stream.handle))
-        self._call("ncclAllReduce", at, at, ctypes.c_size_t(1), _FLOAT, _MAX, *end)
+        at, end = ctypes.c_void_p(value.address), map(ctypes.c_void_p, (self.handles[0], stream.handle))
+        self.ask("ncclAllReduce", at, at, ctypes.c_size_t(1), _FLOAT, _MAX, *end)
         return float(value.numpy(stream)[0])
 
-    def _call(self, name: str, *arguments: Any) -> None:
+    def ask(self, name: str, *arguments: Any) -> None:
+        """Calls a function of the library. Raises Refused."""
         if not hasattr(self._nccl, name):
             raise Refused(f"NCCL {self.version} has no {name}")
         code = getattr(self._nccl, name)(*arguments)
@@ -149,36 +155,46 @@ class NcclWorld:
         last = self._nccl.ncclGetLastError(None) if hasattr(self._nccl, "ncclGetLastError") else None
         raise Refused(f"{name}: {why}{'; ' + last.decode() if last else ''}")
 
-    def call(self, case: Case, rank: int, send: int, receive: int) -> None:
-        count = ctypes.c_size_t(case.shape(rank).count)
+    def _arguments(self, case: Case, rank: int, buffers: Sequence[int], *more: int) -> list[Any]:
         own = rank - self.first_rank
-        end = [ctypes.c_void_p(each) for each in (self._handles[own], self.streams[own].handle)]
-        if case.collective == "sendrecv":
-            after, before = (rank + 1) % case.ranks, (rank - 1) % case.ranks
-            self._call("ncclSend", ctypes.c_void_p(send), count, _FLOAT, after, *end)
-            self._call("ncclRecv", ctypes.c_void_p(receive), count, _FLOAT, before, *end)
-            return
+        end = map(ctypes.c_void_p, (self.handles[own], self.streams[own].handle))
+        count = ctypes.c_size_t(case.shape(rank).count)
+        return [*map(ctypes.c_void_p, buffers), count, int(case.element), *more, *end]
+
+    def _collective(self, case: Case, rank: int, send: int, receive: int) -> tuple[str, list[Any]]:
         name, more = _NCCL[case.collective]
-        extra = [{"o": _SUM, "r": case.root}[letter] for letter in more]
-        self._call(name, ctypes.c_void_p(send), ctypes.c_void_p(receive), count, _FLOAT, *extra, *end)
+        return name, self._arguments(case, rank, (send, receive), *({"o": _SUM, "r": case.root}[each] for each in more))
+
+    def bound(self, case: Case, rank: int, send: int, receive: int) -> Callable[[], int]:
+        """A collective that takes little time in Python, and returns the library's code."""
+        name, arguments = self._collective(case, rank, send, receive)
+        return partial(getattr(self._nccl, name), *arguments)
+
+    def call(self, case: Case, rank: int, send: int, receive: int) -> None:
+        if case.collective == "sendrecv":
+            self.ask("ncclSend", *self._arguments(case, rank, [send], (rank + 1) % case.ranks))
+            self.ask("ncclRecv", *self._arguments(case, rank, [receive], (rank - 1) % case.ranks))
+        else:
+            name, arguments = self._collective(case, rank, send, receive)
+            self.ask(name, *arguments)
 
     def run(self, calls: Callable[[], None]) -> None:
-        self._call("ncclGroupStart")
+        self.ask("ncclGroupStart")
         try:
             calls()
         finally:
-            self._call("ncclGroupEnd")
+            self.ask("ncclGroupEnd")
 
     def ready(self) -> None:
-        """Nothing is."""
+        _settle_kernels(self.devices)
 
     def destroy(self) -> None:
         """Unlike an abort, this lets the other ranks finish."""
-        for handle in self._handles:
-            self._call("ncclCommDestroy", ctypes.c_void_p(handle))
+        for handle in self.handles:
+            self.ask("ncclCommDestroy", ctypes.c_void_p(handle))
 
     def close(self) -> None:
-        for handle in self._handles:
+        for handle in self.handles:
             self._nccl.ncclCommAbort(ctypes.c_void_p(handle))
 
 

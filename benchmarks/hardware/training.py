@@ -1,0 +1,131 @@
+"""Unchanged PyTorch training on two virtual hosts with two NICs each: on NCCL alone, and in each way under Theseus."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import statistics
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from benchmarks.rigs import cuda_torch, real_nccl
+from benchmarks.rigs.cluster import BURST_BYTES
+from benchmarks.rigs.machine import ROOT
+from benchmarks.rigs.steps import Program, Step, differences, steps_in
+from benchmarks.rigs.training import THESEUS_RUN, environment_of, inherited, script_of
+from theseus_common.units import format_duration
+from theseus_py.check.row import BAD, GOOD, LEFT_OUT, Row, shorten
+from theseus_py.testbed import JobFailed, Testbed, missing
+from theseus_py.testbed.job import Job
+
+PART = "training"
+_HOSTS = _NICS = 2
+_FAULT_STEP, _SLOW = 10, 0.1
+_LAST_STEPS = 5  # whose time counts
+
+
+@dataclass(frozen=True)
+class _Way:
+    name: str
+    launcher: Sequence[str]
+    says: str = ""  # in the job's output, which shows that it has run this way
+    has_same_bits: bool = True
+    has_slow_nic: bool = False
+
+
+_ALONE = _Way("NCCL alone", [])
+_WAYS = (
+    _Way("theseus run", THESEUS_RUN, "the net plugin carries"),
+    _Way("our kernels", ["env", "THESEUS_DEVICE=cuda", *THESEUS_RUN], "Theseus's kernels", has_same_bits=False),
+    _Way("theseus run, one NIC at a tenth", THESEUS_RUN, "the net plugin carries", has_slow_nic=True),
+)
+
+
+def _step_time(steps: Sequence[Step]) -> float:
+    return statistics.median(now.end - before.end for before, now in itertools.pairwise(steps[-_LAST_STEPS - 1 :]))
+
+
+class _Jobs:
+    """Jobs on the same hosts, one after the other. The hosts divide the GPUs, or share the only one."""
+
+    def __init__(self, bed: Testbed, folder: Path, gpus: int, emulated: bool, seconds: float) -> None:
+        self._bed, self._folder, self._emulated, self._seconds = bed, folder, emulated, seconds
+        self._gpus, self._each = gpus, 1 if emulated else max(1, gpus // _HOSTS)
+        (folder / "benchmarks").symlink_to(ROOT / "benchmarks")
+
+    def _environment(self, host: int) -> dict[str, str]:
+        (state := self._folder / f"host{host}").mkdir(0o700, exist_ok=True)
+        nics = self._bed.shape.interfaces()
+        if self._emulated:
+            return environment_of(real_nccl.release(), state, host, nics)
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(self._gpus)))).split(",")
+        return inherited() | {
+            "CUDA_VISIBLE_DEVICES": ",".join(visible[host * self._each % self._gpus :][: self._each]),
+            "PET_NODE_RANK": str(host),
+            "NCCL_HOSTID": f"host{host}",
+            "NCCL_SOCKET_IFNAME": "=" + ",".join(nics),
+            "NCCL_IB_DISABLE": "1",  # the machine's RDMA devices belong to neither host
+            "GLOO_SOCKET_IFNAME": "mgmt0",
+            **{f"THESEUS_{kind}_DIR": str(state / kind.lower()) for kind in ("STATE", "RECORD", "CHECK")},
+        }
+
+    def run(self, way: _Way, programs: Sequence[Program]) -> tuple[list[str], str]:
+        """Returns the job's output, and why it has failed, if it has."""
+        lines: list[str] = []
+
+        def hear(_: int, line: str) -> None:
+            lines.append(line)
+            if way.has_slow_nic and f" step {_FAULT_STEP} " in line:
+                self._bed.cap(1, 0, _SLOW)
+
+        python = cuda_torch.PYTHON if self._emulated else sys.executable
+        torchrun = [str(python), "-m", "torch.distributed.run", f"--nnodes={_HOSTS}", f"--nproc-per-node={self._each}"]
+        torchrun.append(f"--master-addr={self._bed.shape.management_address(0)}")
+        command = ["env", "-C", str(self._folder), *way.launcher, *torchrun, *script_of(*programs)]
+        try:
+            Job(self._bed, command, [(host, self._environment(host), {}) for host in range(_HOSTS)], hear).wait(
+                self._seconds
+            )
+        except (JobFailed, TimeoutError) as error:
+            return lines, shorten(next((line for line in lines if "Error" in line), str(error)), 300)
+        said = [line for line in lines if line.startswith("theseus: ")]
+        return lines, "" if way.says in " ".join(said) else f'it does not say "{way.says}", but: {" ".join(said)}'
+
+
+def _row(way: _Way, program: Program, steps: Sequence[Step], reference: Sequence[Step]) -> Row:
+    wrong = differences(steps, reference, 0 if way.has_same_bits else program.tolerance)
+    if len(steps) != program.steps:
+        return Row(PART, f"{program.name}, {way.name}", BAD, note=f"it has {len(steps)} of {program.steps} steps")
+    seconds, alone = _step_time(steps), _step_time(reference)
+    if way.has_slow_nic and seconds > alone / _SLOW / 2:
+        wrong.append("its steps have not healed")
+    against = "the same bits" if way.has_same_bits else "the same losses within rounding"
+    against += f" as NCCL alone, whose healthy step takes {format_duration(alone)}"
+    measured = f"{len(steps)} steps of {format_duration(seconds)}"
+    return Row(PART, f"{program.name}, {way.name}", BAD if wrong else GOOD, measured, against, "; ".join(wrong[:2]))
+
+
+def compare(gpus: int, emulated: bool, seconds: float) -> Iterator[Row]:
+    """A part. `seconds`: for each of its four jobs."""
+    if lacks := missing(priorities=False):
+        yield Row(PART, "all of this part", LEFT_OUT, note=f"there are no virtual hosts: {lacks[0]}")
+        return
+    width, tokens, rate = (128, 16, "50mbit") if emulated else (512, 256, "1gbit")
+    ddp = Program("ddp", 60, width, tokens=tokens)
+    programs = [ddp, *(Program(name, 10, width, tokens=tokens) for name in ("fsdp", "fsdp_bf16", "moe", "graph"))]
+    with tempfile.TemporaryDirectory() as folder, Testbed(_HOSTS, _NICS, rate, burst=BURST_BYTES) as bed:
+        jobs, references = _Jobs(bed, Path(folder), gpus, emulated, seconds), {}
+        for way in (_ALONE, *_WAYS):
+            chosen = [ddp] if way.has_slow_nic else programs
+            lines, failure = jobs.run(way, chosen)
+            if failure:
+                yield Row(PART, way.name, BAD, note=failure, values={"said": lines})
+            if way is _ALONE:
+                references = {each: steps_in(lines, each.name) for each in programs}
+                chosen = []
+            for program in chosen:
+                if len(references[program]) == program.steps:
+                    yield _row(way, program, steps_in(lines, program.name), references[program])
