@@ -80,7 +80,7 @@ AARCH64_TESTS ?= kernels transport engines
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo demo-gpu demo-papers finetune test test-essential test-short python3.12 asan-simulations sanitized-configure test-slow test-scenarios test-all test-torch test-torchft test-past-bugs budgets real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-first-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs site wheel asan tsan sanitized sanitized-build clean distclean
+.PHONY: help hardware hardware-kit demo demo-gpu demo-papers finetune test test-essential test-short python3.12 asan-simulations sanitized-configure test-slow test-scenarios test-all test-torch test-torchft test-past-bugs budgets real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-first-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs site wheel asan tsan sanitized sanitized-build clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z0-9%-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -203,6 +203,27 @@ test-aarch64: $(VENV)/.tools gtest  ## cross-compile for aarch64, and run the te
 	@$(BIN)/cmake --build $(BUILD)/aarch64 --parallel $(JOBS) --target $(addprefix test_,$(AARCH64_TESTS)) theseus_wheel
 	@GTEST_FILTER=-$$(sed 's/ *#.*//; /^$$/d' tests/not_under_qemu.txt | paste -sd:) $(BIN)/ctest --test-dir $(BUILD)/aarch64 \
 	  --parallel $(JOBS) --output-on-failure --no-tests=error -R '^($(subst $(space),|,$(AARCH64_TESTS)))$$'
+
+# The kit has all that `make hardware` installs, so the GPU's machine needs neither a registry nor a build.
+KIT = $(BUILD)/kit
+KIT_SOURCES = $(PYTHON) -c 'import sysconfig; print(sysconfig.get_config_var("SOABI"))'; \
+  find csrc $(PACKAGES) tests/unit/drivers -path '*/lib' -prune -o -path theseus_py/include -prune -o -regex '.*\.\(py\|cc\|h\|cuh\|def\)' -print | \
+  LC_ALL=C sort | xargs cat pyproject.toml | sha256sum
+HARDWARE_ARGS ?=
+hardware:  ## on a machine with a GPU and PyTorch: everything that needs one, in eight minutes; leaves out/hardware.md
+	@[ "$$($(KIT_SOURCES))" = "$$(cat $(KIT)/sources 2>/dev/null)" ] || $(MAKE) hardware-kit || \
+	  { echo "$(KIT) is not for these sources and this Python: run make hardware-kit on a machine with a package registry, and copy it here"; exit 1; }
+	@$(PYTHON) benchmarks/hardware/start.py $(KIT) --check --out out/hardware.md $(HARDWARE_ARGS)
+
+hardware-kit: gtest  ## build what make hardware installs into build/kit, for a machine without a package registry (PYTHON=its version)
+	@echo "building $(KIT) for $(PYTHON)"
+	@rm -rf $(KIT); [ -x $(KIT)-tools/bin/pip ] && [ "$$($(KIT)-tools/bin/python -V)" = "$$($(PYTHON) -V)" ] || $(PYTHON) -m venv --clear $(KIT)-tools
+	@$(KIT)-tools/bin/pip --disable-pip-version-check install -q -c constraints.txt setuptools pybind11 cmake ninja
+	@THESEUS_BUILD_DIR=$(KIT)-build THESEUS_JOBS=$(JOBS) \
+	  $(KIT)-tools/bin/pip --disable-pip-version-check wheel -q -c constraints.txt --no-build-isolation -w $(KIT) '.[testbed]'
+	@$(KIT)-tools/bin/cmake --build $(KIT)-build --target test_drivers --parallel $(JOBS) >$(BUILD)/kit.log 2>&1 || { cat $(BUILD)/kit.log; exit 1; }
+	@strip -o $(KIT)/test_drivers $(KIT)-build/tests/test_drivers
+	@{ $(KIT_SOURCES); } >$(KIT)/sources
 
 # All tools run even if one fails, so that one run shows every finding.
 lint: $(VENV)/.dev  ## check style, types, layers and complexity

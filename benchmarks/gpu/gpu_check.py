@@ -20,6 +20,7 @@ from typing import Any
 from benchmarks.gpu import references
 from benchmarks.gpu.contract import SUITES
 from benchmarks.hardware import situations
+from benchmarks.hardware.training import EMULATED_NCCL
 from benchmarks.harness import describe, in_words, parser, write_json
 from benchmarks.rigs import real_nccl, training
 from benchmarks.rigs.cluster import THESEUS
@@ -90,7 +91,7 @@ def beside_nccl(plan: Plan, state: Path) -> Iterator[Part]:
     if not plan.quick:
         arguments = {"gpus": plan.gpus, "emulated": plan.emulated, "seconds": plan.limit(50)}
         yield Part("training", "benchmarks.hardware.training", "compare", plan.limit(150), arguments)
-    machine = real_nccl.release().environment(state) | {"THESEUS_DEVICE": "cuda"} if plan.emulated else {}
+    machine = real_nccl.release(EMULATED_NCCL).environment(state) | {"THESEUS_DEVICE": "cuda"} if plan.emulated else {}
     for number in range(len(situations.ALL)):
         arguments = {"number": number, "seconds": plan.limit(12)}
         yield Part("situations", "benchmarks.hardware.ways", "compare", plan.limit(28), arguments, machine)
@@ -104,7 +105,7 @@ def all_parts(plan: Plan, contract: Path, state: Path) -> Iterator[Part]:
     for name, suite in SUITES.items():
         part = {"part": f"contract: {name}", "suite": suite, **tests}
         yield Part(part["part"], "benchmarks.gpu.contract", "run_suite", plan.limit(25), part)
-    if not (plan.emulated and training.lacking()):
+    if not (plan.emulated and training.lacking(nccl=EMULATED_NCCL)):
         yield from beside_nccl(plan, state)
     yield from parts_of(plan)
 

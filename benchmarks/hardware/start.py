@@ -5,7 +5,6 @@ It needs only the standard library and pip, no registry, and changes nothing in 
 
 from __future__ import annotations
 
-import os
 import site
 import subprocess
 import sys
@@ -43,7 +42,7 @@ def main() -> int:
             sys.exit(f"{kit} does not install with {sys.executable}: run `make hardware-kit PYTHON=python{version}`")
         # -P: the sources in the current folder are not the installed package.
         command = [str(python), "-P", "-m", "benchmarks", "gpu_check", f"--contract={kit / 'test_drivers'}", *arguments]
-        return subprocess.call(command, env=os.environ | {"THESEUS_TEST_TORCH_CUDA_PYTHON": str(python)})
+        return subprocess.call(command)
 
 
 if __name__ == "__main__":

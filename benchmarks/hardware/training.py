@@ -22,6 +22,7 @@ from theseus_py.testbed import JobFailed, Testbed, missing
 from theseus_py.testbed.job import Job
 
 PART = "training"
+EMULATED_NCCL = "2.28.9"  # with PyTorch 2.11 on Python 3.12, as many machines with GPUs have them
 _HOSTS = _NICS = 2
 _FAULT_STEP, _SLOW = 10, 0.1
 _LAST_STEPS = 5  # whose time counts
@@ -60,7 +61,7 @@ class _Jobs:
         (state := self._folder / f"host{host}").mkdir(0o700, exist_ok=True)
         nics = self._bed.shape.interfaces()
         if self._emulated:
-            return environment_of(real_nccl.release(), state, host, nics)
+            return environment_of(real_nccl.release(EMULATED_NCCL), state, host, nics)
         visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(self._gpus)))).split(",")
         return inherited() | {
             "CUDA_VISIBLE_DEVICES": ",".join(visible[host * self._each % self._gpus :][: self._each]),
@@ -81,7 +82,7 @@ class _Jobs:
             if way.has_slow_nic and f" step {_FAULT_STEP} " in line:
                 self._bed.cap(1, 0, _SLOW)
 
-        python = cuda_torch.PYTHON if self._emulated else sys.executable
+        python = cuda_torch.python_for(EMULATED_NCCL) if self._emulated else sys.executable
         torchrun = [str(python), "-m", "torch.distributed.run", f"--nnodes={_HOSTS}", f"--nproc-per-node={self._each}"]
         torchrun.append(f"--master-addr={self._bed.shape.management_address(0)}")
         command = ["env", "-C", str(self._folder), *way.launcher, *torchrun, *script_of(*programs)]

@@ -54,6 +54,12 @@ TEST(GpuLaunches, TheCollectivesOfAGroupShareOne) {
   faults.fail_launches(0, 0);
 }
 
+TEST(GpuLaunches, AGroupEndsOnAStreamWithFewMultiprocessors) {
+  GpuRanks ranks({0, 1});
+  EXPECT_OK(testing::emulator().set_partition(0, ranks.stream(0).get(), 1));
+  expect_right_together(ranks, {{Collective::AllReduce, 2, 500'000}, {Collective::AllGather, 2, 200'001}});
+}
+
 TEST(GpuLaunches, ALongGroupTakesSeveral) {
   GpuRanks ranks({0, 1});
   expect_right_together(ranks, std::vector<CollectiveCase>(60, {Collective::AllReduce, 2, 1500}));

@@ -180,6 +180,21 @@ TEST(GpuSendRecv, FewThreadBlocksServeManyPeers) {
   mails.finish();
 }
 
+// Each message is longer than its links' slots, so a TB that only sends or only receives would never end.
+TEST(GpuSendRecv, EndsOnAStreamWithFewMultiprocessors) {
+  constexpr size_t kBytes = 4 << 20;
+  GpuRanks ranks({0, 1});
+  Mails mails(ranks);
+  group_start();
+  for (int rank = 0; rank < 2; ++rank) {
+    EXPECT_OK(testing::emulator().set_partition(rank, ranks.stream(rank).get(), 1));
+    EXPECT_OK(mails[rank].send(ranks[rank], 1 - rank, 0, kBytes, ranks.stream(rank).get()));
+    EXPECT_OK(mails[rank].recv(ranks[rank], 1 - rank, 0, kBytes, ranks.stream(rank).get()));
+  }
+  EXPECT_OK(group_end());
+  mails.finish();
+}
+
 TEST(GpuAllToAllV, CarriesUnevenSplits) {
   for (int size = 1; size <= 5; ++size) {
     GpuRanks ranks(devices_for(size));

@@ -216,6 +216,9 @@ class Driver {
   // Whether all work queued so far is done.
   virtual Result<bool> query(int device, Stream stream) = 0;
   virtual Result<Capture> capture(int device, Stream stream) = 0;
+  // How many multiprocessors run the stream's kernels, if it is of a green context; 0: all of the device's. TBs that do
+  // not fit on them start, in order, when others have ended.
+  virtual Result<int> partition(int device, Stream stream) = 0;
 
   virtual Result<Event> create_event(int device, bool timing = false) = 0;
   virtual Status destroy_event(int device, Event event) = 0;

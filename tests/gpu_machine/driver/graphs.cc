@@ -132,6 +132,7 @@ int cuThreadExchangeStreamCaptureMode(int* mode) {
   return kSuccess;
 }
 
+int cuStreamBeginCapture_v2(Stream stream, int mode) { return cuStreamBeginCapture(stream, mode); }
 int cuStreamBeginCapture(Stream stream, int mode) {
   CUDA_TRY(told(gpus().begin_capture(device_of(stream), stream)));
   auto* const graph = new Graph;

@@ -99,6 +99,13 @@ int inaccessible(void* start, size_t bytes) {
 
 }  // namespace
 
+size_t in_one_mapping(const void* start, size_t bytes) {
+  const std::optional<Mapping> mapping = mapping_of(start);
+  if (!mapping.has_value()) return bytes;
+  const char* const end = mapping->start + mapping->bytes;
+  return mapping_of(end).has_value() ? std::min<size_t>(bytes, end - static_cast<const char*>(start)) : bytes;
+}
+
 Result<PointerInfo> describe(const void* pointer) {
   const std::optional<Mapping> mapping = mapping_of(pointer);
   if (!mapping.has_value()) return gpus().pointer_info(pointer);

@@ -38,6 +38,8 @@ bool has_scripted_clock();
 uint64_t scripted_ns(int device);
 // Unlike the emulator, it knows which mappings are a device's memory.
 Result<theseus::cuda::PointerInfo> describe(const void* pointer);
+// How many of these bytes come before the next mapping of cuMemMap, if one follows directly.
+size_t in_one_mapping(const void* start, size_t bytes);
 // For a call that a capture forbids unless the thread's capture mode is relaxed. It spoils the capture.
 int check_not_capturing();
 

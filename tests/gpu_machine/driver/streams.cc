@@ -1,4 +1,5 @@
 // Streams, events, and the work on them that is no kernel.
+#include <algorithm>
 #include <cstring>
 #include <vector>
 
@@ -72,7 +73,10 @@ int cuEventElapsedTime(float* out, Event from, Event to) {
 int cuMemcpyAsync(void* to, const void* from, size_t bytes, Stream stream) {
   static const uint64_t megabytes = number_from("FAKE_COPY_RATE", 0);
   if (megabytes != 0) CUDA_TRY(fake_compute(stream, bytes * 1000 / megabytes));
-  return told(gpus().copy(device_of(stream), to, from, bytes, stream));
+  const size_t first = std::min(in_one_mapping(to, bytes), in_one_mapping(from, bytes));
+  CUDA_TRY(told(gpus().copy(device_of(stream), to, from, first, stream)));
+  if (first == bytes) return kSuccess;
+  return cuMemcpyAsync(static_cast<char*>(to) + first, static_cast<const char*>(from) + first, bytes - first, stream);
 }
 int fake_staged_copy(void* to, const void* from, size_t bytes, Stream stream) {
   constexpr size_t kMostStaged = 64 << 10;

@@ -72,6 +72,8 @@ class Emulator final : public Driver {
   // (cudaStreamCreate), and memory that host and devices share (cudaMallocManaged).
   Result<Stream> create_blocking_stream(int device);
   Result<void*> allocate_managed(int device, size_t bytes);
+  // Makes a new stream one of a green context with so many multiprocessors.
+  Status set_partition(int device, Stream stream, int multiprocessors);
   // Like call_host(), for work that owns its data. A graph keeps it, and runs it at each launch.
   Status enqueue(int device, Stream stream, EmuWork work);
   // Waits for all streams of a device, in the way that freeing memory does.
@@ -108,6 +110,7 @@ class Emulator final : public Driver {
   Status synchronize(int device, Stream stream) override;
   Result<bool> query(int device, Stream stream) override;
   Result<Capture> capture(int device, Stream stream) override;
+  Result<int> partition(int device, Stream stream) override;
 
   Result<Event> create_event(int device, bool timing = false) override;
   Status destroy_event(int device, Event event) override;
@@ -153,7 +156,7 @@ class Emulator final : public Driver {
   std::unique_lock<std::mutex> await_idle_if_strict(int device);
   void await_all_if_strict();
   void sleep_at_random(int device);
-  void run_kernel(int device, const Launch& launch, const EmuFunction& function, const void* parameters);
+  void run_kernel(int device, const Launch& launch, const EmuFunction& function, const void* parameters, int partition);
   Result<EmuEvent::Last> last_record(int device, Event event, const char* call);
   Result<std::shared_ptr<EmuStream>> find(int device, Stream stream);
   Result<std::shared_ptr<TimedEvent>> find(Event event);

@@ -3,6 +3,7 @@
 #include <sched.h>
 #include <time.h>
 
+#include <algorithm>
 #include <atomic>
 #include <cstring>
 #include <latch>
@@ -94,13 +95,16 @@ class Block {
 void run_grid(EmuThreads& threads, const EmuGrid& grid) {
   std::vector<std::unique_ptr<Block>> blocks;
   for (uint32_t block = 0; block < grid.blocks; ++block) blocks.push_back(std::make_unique<Block>(grid));
-  const auto run = [&](uint32_t block, uint32_t index) {
-    const emu::Thread thread = blocks[block]->thread(grid, block, index);
-    if (index == 0 && grid.before_block) grid.before_block();
-    grid.entry(&thread, grid.parameters);
+  const uint32_t resident = grid.resident == 0 ? grid.blocks : std::min(grid.blocks, grid.resident);
+  const auto run = [&](uint32_t first, uint32_t index) {
+    for (uint32_t block = first; block < grid.blocks; block += resident) {
+      const emu::Thread thread = blocks[block]->thread(grid, block, index);
+      if (index == 0 && grid.before_block) grid.before_block();
+      grid.entry(&thread, grid.parameters);
+    }
   };
-  std::latch done(static_cast<std::ptrdiff_t>(grid.blocks) * grid.threads - 1);
-  for (uint32_t block = 0; block < grid.blocks; ++block) {
+  std::latch done(static_cast<std::ptrdiff_t>(resident) * grid.threads - 1);
+  for (uint32_t block = 0; block < resident; ++block) {
     for (uint32_t index = block == 0 ? 1 : 0; index < grid.threads; ++index) {
       threads.run([&run, &done, block, index] {
         run(block, index);

@@ -17,6 +17,7 @@ struct EmuGrid {
   uint32_t threads = 1;  // of a block
   size_t shared_bytes = 0;
   std::function<void()> before_block = nullptr;  // called by the first thread of each block
+  uint32_t resident = 0;                         // blocks that run at once; 0: all
 };
 
 // Returns when the last thread did.

@@ -59,6 +59,9 @@ class EmuStream : public std::enable_shared_from_this<EmuStream> {
 
   int device() const { return device_; }
   bool blocking() const { return blocking_; }
+  // See Driver::partition(). It is set before the stream has work.
+  int partition() const { return partition_; }
+  void set_partition(int multiprocessors) { partition_ = multiprocessors; }
   // Under a capture, the work becomes a node.
   void submit(EmuWork work);
   // How much was submitted so far, 0 where all of it is done; and waiting for that much, in another stream's thread.
@@ -85,6 +88,7 @@ class EmuStream : public std::enable_shared_from_this<EmuStream> {
   const int device_;
   const bool blocking_;
   const EmuWork before_;
+  int partition_ = 0;
   mutable std::mutex mutex_;
   std::condition_variable changed_;  // for the stream's own thread
   // Others wake only at the mark that they wait for: a host that runs ahead would wake at each kernel.

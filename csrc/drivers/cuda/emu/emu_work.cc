@@ -13,6 +13,8 @@
 namespace theseus::cuda {
 namespace {
 
+constexpr int kBlocksOfAMultiprocessor = 2;
+
 struct Parameters {
   alignas(64) unsigned char bytes[kMaxParameterBytes];
 };
@@ -140,6 +142,18 @@ Result<bool> Emulator::query(int device, Stream stream) {
   Result<std::shared_ptr<EmuStream>> found = find(device, stream);
   if (!found) return found.status();
   return (*found)->query();
+}
+
+Status Emulator::set_partition(int device, Stream stream, int multiprocessors) {
+  const Result<std::shared_ptr<EmuStream>> found = find(device, stream);
+  if (found.ok()) (*found)->set_partition(multiprocessors);
+  return found.status();
+}
+
+Result<int> Emulator::partition(int device, Stream stream) {
+  const Result<std::shared_ptr<EmuStream>> found = find(device, stream);
+  if (!found.ok()) return found.status();
+  return (*found)->partition();
 }
 
 Result<Capture> Emulator::capture(int device, Stream stream) {
@@ -370,12 +384,13 @@ Status Emulator::launch(int device, const Launch& launch) {
   auto parameters = std::make_shared<Parameters>();
   std::memcpy(parameters->bytes, launch.parameters, launch.parameter_bytes);
   sleep_at_random(device);
-  return submit(*on, [this, device, function = *found, parameters, launch] {
-    run_kernel(device, launch, *function, parameters->bytes);
+  return submit(*on, [this, device, function = *found, parameters, launch, partition = (*on)->partition()] {
+    run_kernel(device, launch, *function, parameters->bytes, partition);
   });
 }
 
-void Emulator::run_kernel(int device, const Launch& launch, const EmuFunction& function, const void* parameters) {
+void Emulator::run_kernel(int device, const Launch& launch, const EmuFunction& function, const void* parameters,
+                          int partition) {
   EmuContext& context = contexts_[static_cast<size_t>(device)];
   if (options_.strict && !context.claim(launch.state)) {
     return context.fail("kernel '" + function.name + "' started on device " + std::to_string(device) +
@@ -383,8 +398,9 @@ void Emulator::run_kernel(int device, const Launch& launch, const EmuFunction& f
   }
   EmuRoom& room = rooms_[static_cast<size_t>(device)];
   room.enter(launch.grid);
-  run_grid(threads_, {function.entry, parameters, launch.grid, launch.block, launch.shared_bytes,
-                      [this, device] { sleep_at_random(device); }});
+  run_grid(threads_,
+           {function.entry, parameters, launch.grid, launch.block, launch.shared_bytes,
+            [this, device] { sleep_at_random(device); }, static_cast<uint32_t>(partition * kBlocksOfAMultiprocessor)});
   room.leave(launch.grid);
   context.unclaim(launch.state);
 }
@@ -455,7 +471,7 @@ Status Emulator::set_dynamic_shared(int device, Function function, int bytes) {
 Result<int> Emulator::occupancy(int device, Function function, int block, size_t shared_bytes) {
   if (Result<std::shared_ptr<const EmuFunction>> found = find(device, function); !found) return found.status();
   if (block < 1 || block > options_.max_threads || shared_bytes > 1 << 16) return 0;
-  return 2;
+  return kBlocksOfAMultiprocessor;
 }
 
 }  // namespace theseus::cuda

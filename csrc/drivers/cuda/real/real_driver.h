@@ -53,6 +53,7 @@ class RealDriver final : public Driver {
   Status synchronize(int device, Stream stream) override;
   Result<bool> query(int device, Stream stream) override;
   Result<Capture> capture(int device, Stream stream) override;
+  Result<int> partition(int device, Stream stream) override;
 
   Result<Event> create_event(int device, bool timing) override;
   Status destroy_event(int device, Event event) override;

@@ -62,10 +62,13 @@ Status initialise(const Symbols& symbols, const std::string& library, DriverTabl
   table.name = reinterpret_cast<CUresult(*) arguments>(symbols.find(#name, #symbol)); \
   table.maps_memory &= table.name != nullptr;
 #include "drivers/cuda/real_mapping_functions.def"
-  if (table.version >= 12000)
-    table.cuLaunchKernelEx = reinterpret_cast<decltype(table.cuLaunchKernelEx)>(symbols.plain("cuLaunchKernelEx"));
-  table.cuMemGetHandleForAddressRange =
-      reinterpret_cast<decltype(table.cuMemGetHandleForAddressRange)>(symbols.plain("cuMemGetHandleForAddressRange"));
+  const auto optional = [&symbols]<class Function>(Function& function, const char* symbol) {
+    function = reinterpret_cast<Function>(symbols.plain(symbol));
+  };
+  if (table.version >= 12000) optional(table.cuLaunchKernelEx, "cuLaunchKernelEx");
+  optional(table.cuMemGetHandleForAddressRange, "cuMemGetHandleForAddressRange");
+  optional(table.cuStreamGetGreenCtx, "cuStreamGetGreenCtx");
+  optional(table.cuGreenCtxGetDevResource, "cuGreenCtxGetDevResource");
   const CUresult result = init(0);
   if (result == kCudaSuccess) return {};
   if (result == kCudaNoDevice)

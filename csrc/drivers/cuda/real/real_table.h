@@ -57,6 +57,14 @@ struct CUlaunchConfig {
 };
 static_assert(sizeof(CUlaunchAttribute) == 72 && sizeof(CUlaunchConfig) == 56);
 
+using CUgreenCtx = struct CUgreenCtx_st*;
+struct CUdevResource {
+  int type;
+  int internal[23];
+  int multiprocessors;
+  int others[103];  // more than any release has
+};
+
 // CUDA 11.4 (driver R470): the oldest that has all functions in the list.
 inline constexpr int kDriverVersion = 11040;
 
@@ -83,6 +91,9 @@ struct DriverTable {
   CUresult (*cuLaunchKernelEx)(const CUlaunchConfig*, CUfunction, void**, void**) = nullptr;
   // Null before CUDA 11.7.
   CUresult (*cuMemGetHandleForAddressRange)(void*, CUdeviceptr, size_t, int, unsigned long long) = nullptr;
+  // Null before CUDA 12.4, which brought green contexts.
+  CUresult (*cuStreamGetGreenCtx)(CUstream, CUgreenCtx*) = nullptr;
+  CUresult (*cuGreenCtxGetDevResource)(CUgreenCtx, CUdevResource*, int) = nullptr;
   int version = 0;  // of the driver: 12040 is CUDA 12.4
 
   // "cannot X: out of memory (CUDA_ERROR_OUT_OF_MEMORY)", as UnhandledCudaError.

@@ -86,6 +86,19 @@ Result<Capture> RealDriver::capture(int device, Stream stream) {
   return Capture{status == 1 ? Capture::State::Active : Capture::State::Invalidated, id};
 }
 
+Result<int> RealDriver::partition(int device, Stream stream) {
+  constexpr int kOfMultiprocessors = 1;
+  if (table_.cuStreamGetGreenCtx == nullptr) return 0;
+  CUdevResource resource{};
+  THESEUS_TRY(enqueue(device, "ask for a stream's multiprocessors", [&] {
+    CUgreenCtx context = nullptr;
+    const CUresult asked = table_.cuStreamGetGreenCtx(raw(stream), &context);
+    if (asked != kCudaSuccess || context == nullptr) return asked;
+    return table_.cuGreenCtxGetDevResource(context, &resource, kOfMultiprocessors);
+  }));
+  return resource.multiprocessors;
+}
+
 Result<Event> RealDriver::create_event(int device, bool timing) {
   CUevent event = nullptr;
   THESEUS_TRY(enqueue(device, "create an event", table_.cuEventCreate, &event, timing ? 0U : kNoTiming));

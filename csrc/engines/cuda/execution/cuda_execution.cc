@@ -1,6 +1,7 @@
 #include "engines/cuda/execution/cuda_execution.h"
 
 #include <algorithm>
+#include <string>
 #include <utility>
 
 namespace theseus {
@@ -11,6 +12,11 @@ bool suits_generated(const device::Request& request) {
   const auto addresses = reinterpret_cast<uintptr_t>(request.input) | reinterpret_cast<uintptr_t>(request.output);
   return !device::is_regular(request) || request.protocol == device::Protocol::LL ||
          addresses % device::kVectorBytes == 0;
+}
+
+Status no_room(uint32_t blocks, uint32_t room) {
+  return Status::usage("a plan has " + std::to_string(blocks) + " thread blocks, but the green context of its stream " +
+                       "can run " + std::to_string(room) + " at once: use another stream, or a schedule with fewer");
 }
 
 }  // namespace
@@ -124,6 +130,14 @@ Status CudaExecution::record_end(cuda::Stream stream, InFlight& request) {
   return driver.record(device_.ordinal(), event, stream);
 }
 
+Result<uint32_t> CudaExecution::room_on(cuda::Stream stream, const CudaKernel& kernel) const {
+  const Result<int> part = device_.driver().partition(device_.ordinal(), stream);
+  if (!part.ok()) return part.status();
+  return *part == 0
+             ? kernel.resident
+             : kernel.resident * static_cast<uint32_t>(*part) / static_cast<uint32_t>(device_.info().multiprocessors);
+}
+
 Status CudaExecution::launch(std::span<const CudaCall> calls, cuda::Stream stream) {
   const CudaRange& range = *calls.front().resources.range;
   device::RequestGroup group = {};
@@ -138,6 +152,16 @@ Status CudaExecution::launch(std::span<const CudaCall> calls, cuda::Stream strea
                                     : nullptr;
   if (generated != nullptr && !device_.residency().fits(launch.grid, generated->resident)) generated = nullptr;
   const CudaKernel& kernel = generated != nullptr ? *generated : *range.interpreter;
+  // The slices of one request may run in turn. But the TBs of a slice wait for each other, and those of a group all do.
+  if (const uint32_t at_once = calls.size() > 1 ? launch.grid : group.requests[0].blocks; at_once > 1) {
+    const Result<uint32_t> room = room_on(stream, kernel);
+    if (!room.ok()) return room.status();
+    if (at_once > *room && calls.size() == 1) return no_room(at_once, *room);
+    if (at_once > *room) {
+      for (const CudaCall& call : calls) THESEUS_TRY(this->launch({&call, 1}, stream));
+      return {};
+    }
+  }
   launch.function = kernel.function;
   launch.block = kernel.threads;
   launch.shared_bytes = kernel.shared_bytes;

@@ -40,7 +40,9 @@ class CudaExecution final : public cuda::DeviceActivity::Source {
   bool capturing() const { return capturing_; }
   // Before a launch whose TBs wait for those of other ranks: see Residency.
   Status admit(uint64_t blocks, uint64_t resident, cuda::Stream stream);
-  // Queues up to device::kMaxGroupedRequests requests as one launch. Only the last may divide.
+  // The TBs of `kernel` that can run at once on `stream`, which may have only some of the GPU's multiprocessors.
+  Result<uint32_t> room_on(cuda::Stream stream, const CudaKernel& kernel) const;
+  // Queues up to device::kMaxGroupedRequests requests, as one launch if that fits. Only the last may divide.
   Status launch(std::span<const CudaCall> calls, cuda::Stream stream);
 
   // Releases the resources of the requests that oldest_unfinished() has found done. Rarely asks the driver itself.

@@ -228,7 +228,9 @@ Status CudaTransfers::run(Filled& filled, cuda::Stream stream) {
   request.fault = device_.fault_word();
   request.found = found_;
   const auto sharers = static_cast<uint32_t>(std::max(device_.sharers(), 1));
-  const uint32_t room = std::clamp(kernel_->resident / sharers, 1u, max_blocks_);
+  const Result<uint32_t> resident = execution_.room_on(stream, *kernel_);
+  if (!resident.ok()) return resident.status();
+  const uint32_t room = std::clamp(*resident / sharers, 1u, max_blocks_);
   cuda::Launch launch;
   launch.function = kernel_->function;
   launch.grid = std::min(request.lane_count, room);
