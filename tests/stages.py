@@ -67,6 +67,7 @@ ON_CHANGE = {
         ),
         (
             *(*LIBRARY, *GPU_MACHINE, "theseus_py/check", "theseus_py/perf", "theseus_py/cli", "benchmarks/gpu"),
+            "benchmarks/hardware",
             *("tests/abi", "tests/process", "tests/unit/engines", "tests/unit/runtime", "tests/unit/transport"),
         ),
     ),
@@ -86,6 +87,7 @@ ON_CHANGE = {
         (),
         (
             *(*LIBRARY, *GPU_MACHINE, "csrc/net_plugin", "csrc/net_check", "csrc/profiler", "benchmarks/verbs"),
+            *("benchmarks/gpu", "benchmarks/hardware"),
             *("theseus_py/cli", "theseus_py/agent", "theseus_py/check", "theseus_py/torch"),
             *("tests/abi", "tests/real_nccl", "tests/training", "tests/site_plugin", "tests/unit/leveller_shim"),
         ),

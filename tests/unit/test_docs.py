@@ -169,7 +169,7 @@ def test_every_benchmark_is_described_and_has_a_figure() -> None:
     measured = {
         span.split()[0] for page in ("docs/performance.md", "benchmarks/RESULTS.md") for span in spans(ROOT / page)
     }
-    assert names - measured == {"gpu_check"}  # it needs hardware
+    assert names - measured == {"gpu_check", "gpu_race"}  # they need hardware
 
 
 def test_generated_pages_are_fresh(tmp_path: Path) -> None:

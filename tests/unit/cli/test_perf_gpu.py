@@ -127,6 +127,26 @@ def test_the_strict_emulator_behaves_as_the_thorough_check_demands() -> None:
     assert done.returncode == 0 and "5 ok, 0 failed" in done.stdout, done.stdout + done.stderr
 
 
+def test_drawn_calls_are_right_on_every_way() -> None:
+    done = run([CHECK, "--check", "--parts", "drawn"])
+    assert done.returncode == 0 and "4 ok, 0 failed" in done.stdout, done.stdout + done.stderr
+
+
+_SPOILT = """
+from theseus_py.check.gpu import drawn, world
+call = world.OurWorld.call
+def spoilt(self, case, rank, send, receive):
+    call(self, case, rank, send + 4 * (rank == 1), receive)
+world.OurWorld.call = spoilt
+print(*(row.note for row in drawn.run("", ["all_gather"], 2, 1024, 1)))
+"""
+
+
+def test_drawn_calls_name_a_wrong_result() -> None:
+    done = run(["-c", _SPOILT])
+    assert "has a wrong element in call 1," in done.stdout, done.stdout + done.stderr
+
+
 def test_gpu_check_prints_and_writes_its_table(tmp_path: Path) -> None:
     """The parts that need no kernels, as the whole script runs them."""
     parts = ["contract: devices", "contract: memory", "contract: ipc", "contract: streams", "contract: graphs"]
