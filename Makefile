@@ -217,9 +217,9 @@ hardware:  ## on a machine with a GPU and PyTorch: everything that needs one, in
 
 hardware-kit: gtest  ## build what make hardware installs into build/kit, for a machine without a package registry (PYTHON=its version)
 	@echo "building $(KIT) for $(PYTHON)"
-	@rm -rf $(KIT); [ -x $(KIT)-tools/bin/pip ] && [ "$$($(KIT)-tools/bin/python -V)" = "$$($(PYTHON) -V)" ] || $(PYTHON) -m venv --clear $(KIT)-tools
+	@[ -x $(KIT)-tools/bin/pip ] && [ "$$($(KIT)-tools/bin/python -V)" = "$$($(PYTHON) -V)" ] || $(PYTHON) -m venv --clear $(KIT)-tools
 	@$(KIT)-tools/bin/pip --disable-pip-version-check install -q -c constraints.txt setuptools pybind11 cmake ninja
-	@THESEUS_BUILD_DIR=$(KIT)-build THESEUS_JOBS=$(JOBS) \
+	@rm -rf $(KIT); THESEUS_BUILD_DIR=$(KIT)-build THESEUS_JOBS=$(JOBS) \
 	  $(KIT)-tools/bin/pip --disable-pip-version-check wheel -q -c constraints.txt --no-build-isolation -w $(KIT) '.[testbed]'
 	@$(KIT)-tools/bin/cmake --build $(KIT)-build --target test_drivers --parallel $(JOBS) >$(BUILD)/kit.log 2>&1 || { cat $(BUILD)/kit.log; exit 1; }
 	@strip -o $(KIT)/test_drivers $(KIT)-build/tests/test_drivers

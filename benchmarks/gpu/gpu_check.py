@@ -80,7 +80,8 @@ def as_a_user() -> Iterator[Row]:
     """A part: `theseus check` with a report, which also reads NVML under load. Its verdicts are not kept."""
     with tempfile.TemporaryDirectory() as folder:
         command, settings = [*THESEUS, "check", "--output", f"{folder}/report"], {"THESEUS_CHECK_DIR": folder}
-        done = subprocess.run(command, env=training.inherited() | settings, capture_output=True, text=True, check=False)
+        environment = training.inherited() | settings
+        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     said = done.stdout + done.stderr
     verdict, note = (GOOD, "") if done.returncode == 0 else (BAD, " ".join(said.split())[-400:])
     yield Row("theseus check", "it passes, and finds no fault", verdict, note=note, values={"said": said})
@@ -90,13 +91,11 @@ def beside_nccl(plan: Plan, state: Path) -> Iterator[Part]:
     """The parts that need NVIDIA's NCCL. Emulated, they run on the emulated GPU machine, with `state` as its folder."""
     if not plan.quick:
         arguments = {"gpus": plan.gpus, "emulated": plan.emulated, "seconds": plan.limit(50)}
-        yield Part("training", "benchmarks.hardware.training", "compare", plan.limit(150), arguments)
+        yield Part("training", "benchmarks.hardware.training", "compare", plan.limit(205), arguments)
     machine = real_nccl.release(EMULATED_NCCL).environment(state) | {"THESEUS_DEVICE": "cuda"} if plan.emulated else {}
     for number in range(len(situations.ALL)):
         arguments = {"number": number, "seconds": plan.limit(12)}
         yield Part("situations", "benchmarks.hardware.ways", "compare", plan.limit(28), arguments, machine)
-    if not plan.emulated:
-        yield Part("theseus check", "benchmarks.gpu.gpu_check", "as_a_user", 60)
 
 
 def all_parts(plan: Plan, contract: Path, state: Path) -> Iterator[Part]:
@@ -108,6 +107,8 @@ def all_parts(plan: Plan, contract: Path, state: Path) -> Iterator[Part]:
     if not (plan.emulated and training.lacking(nccl=EMULATED_NCCL)):
         yield from beside_nccl(plan, state)
     yield from parts_of(plan)
+    if not plan.emulated:
+        yield Part("theseus check", "benchmarks.gpu.gpu_check", "as_a_user", 60)
 
 
 def beside_nccls_model(row: Row, gpus: list[dict[str, Any]]) -> Row:

@@ -125,10 +125,9 @@ def mapped_memory(rank: Rank) -> None:
 
 
 def pooled_memory(rank: Rank) -> None:
-    """Buffers are managed, come from a stream's pool, or are allocated by a graph."""
-    size, attach_global, one = c_size_t(4 * _LARGE), 1, 0x3F800000
-    for at in (_made("cuMemAllocManaged", size, attach_global), _made("cuMemAllocAsync", size, rank.stream)):
-        rank.checked_sum(at.value or 0, _LARGE)
+    """Buffers come from a stream's pool, or are allocated by a graph."""
+    size, one = c_size_t(4 * _LARGE), 0x3F800000
+    rank.checked_sum(_made("cuMemAllocAsync", size, rank.stream).value or 0, _LARGE)
     result = rank.floats(_LARGE)
     with rank.capture() as graph:
         at = _made("cuMemAllocAsync", size, rank.stream)

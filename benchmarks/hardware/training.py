@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import statistics
+import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,6 +18,7 @@ from benchmarks.rigs.cluster import BURST_BYTES
 from benchmarks.rigs.machine import ROOT
 from benchmarks.rigs.steps import Program, Step, differences, steps_in
 from benchmarks.rigs.training import THESEUS_RUN, environment_of, inherited, script_of
+from theseus_common.supervisor import Process
 from theseus_common.units import format_duration
 from theseus_py.check.row import BAD, GOOD, LEFT_OUT, Row, shorten
 from theseus_py.testbed import JobFailed, Testbed, missing
@@ -49,27 +52,46 @@ def _step_time(steps: Sequence[Step]) -> float:
     return statistics.median(now.end - before.end for before, now in itertools.pairwise(steps[-_LAST_STEPS - 1 :]))
 
 
+class _Loopback:
+    """Hosts that are only names, for a kernel without veth, bridges or tbf."""
+
+    def start(
+        self,
+        host: int,
+        command: Sequence[str],
+        *,
+        environment: Mapping[str, str],
+        stdout: int,
+        stderr: int,
+        **_: object,
+    ) -> Process:
+        return subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr)
+
+
 class _Jobs:
     """Jobs on the same hosts, one after the other. The hosts divide the GPUs, or share the only one."""
 
-    def __init__(self, bed: Testbed, folder: Path, gpus: int, emulated: bool, seconds: float) -> None:
+    def __init__(self, bed: Testbed | None, folder: Path, gpus: int, emulated: bool, seconds: float) -> None:
         self._bed, self._folder, self._emulated, self._seconds = bed, folder, emulated, seconds
         self._gpus, self._each = gpus, 1 if emulated else max(1, gpus // _HOSTS)
         (folder / "benchmarks").symlink_to(ROOT / "benchmarks")
 
-    def _environment(self, host: int) -> dict[str, str]:
+    def _environment(self, host: int, way: _Way) -> dict[str, str]:
         (state := self._folder / f"host{host}").mkdir(0o700, exist_ok=True)
-        nics = self._bed.shape.interfaces()
+        nics = self._bed.shape.interfaces() if self._bed else ["lo"]
+        own = {"GLOO_SOCKET_IFNAME": "mgmt0" if self._bed else "lo"}
+        if way.launcher and not self._bed:
+            own["NCCL_NET_PLUGIN"] = "theseus"  # a host with one NIC would not get it
         if self._emulated:
-            return environment_of(real_nccl.release(EMULATED_NCCL), state, host, nics)
+            return environment_of(real_nccl.release(EMULATED_NCCL), state, host, nics) | own
         visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(self._gpus)))).split(",")
         return inherited() | {
+            **own,
             "CUDA_VISIBLE_DEVICES": ",".join(visible[host * self._each % self._gpus :][: self._each]),
             "PET_NODE_RANK": str(host),
             "NCCL_HOSTID": f"host{host}",
             "NCCL_SOCKET_IFNAME": "=" + ",".join(nics),
             "NCCL_IB_DISABLE": "1",  # the machine's RDMA devices belong to neither host
-            "GLOO_SOCKET_IFNAME": "mgmt0",
             **{f"THESEUS_{kind}_DIR": str(state / kind.lower()) for kind in ("STATE", "RECORD", "CHECK")},
         }
 
@@ -79,21 +101,20 @@ class _Jobs:
 
         def hear(_: int, line: str) -> None:
             lines.append(line)
-            if way.has_slow_nic and f" step {_FAULT_STEP} " in line:
+            if self._bed and way.has_slow_nic and f" step {_FAULT_STEP} " in line:
                 self._bed.cap(1, 0, _SLOW)
 
         python = cuda_torch.python_for(EMULATED_NCCL) if self._emulated else sys.executable
         torchrun = [str(python), "-m", "torch.distributed.run", f"--nnodes={_HOSTS}", f"--nproc-per-node={self._each}"]
-        torchrun.append(f"--master-addr={self._bed.shape.management_address(0)}")
+        torchrun.append(f"--master-addr={self._bed.shape.management_address(0) if self._bed else '127.0.0.1'}")
         command = ["env", "-C", str(self._folder), *way.launcher, *torchrun, *script_of(*programs)]
+        hosts = [(host, self._environment(host, way), dict[str, int]()) for host in range(_HOSTS)]
         try:
-            Job(self._bed, command, [(host, self._environment(host), {}) for host in range(_HOSTS)], hear).wait(
-                self._seconds
-            )
+            Job(self._bed or _Loopback(), command, hosts, hear).wait(self._seconds)
         except (JobFailed, TimeoutError) as error:
             return lines, shorten(next((line for line in lines if "Error" in line), str(error)), 300)
-        said = [line for line in lines if line.startswith("theseus: ")]
-        return lines, "" if way.says in " ".join(said) else f'it does not say "{way.says}", but: {" ".join(said)}'
+        said = " ".join(line for line in lines if line.startswith("theseus: "))
+        return lines, "" if way.says in said or not self._bed else f'it does not say "{way.says}", but: {said}'
 
 
 def _row(way: _Way, program: Program, steps: Sequence[Step], reference: Sequence[Step]) -> Row:
@@ -111,15 +132,16 @@ def _row(way: _Way, program: Program, steps: Sequence[Step], reference: Sequence
 
 def compare(gpus: int, emulated: bool, seconds: float) -> Iterator[Row]:
     """A part. `seconds`: for each of its four jobs."""
+    ways = list(_WAYS)
     if lacks := missing(priorities=False):
-        yield Row(PART, "all of this part", LEFT_OUT, note=f"there are no virtual hosts: {lacks[0]}")
-        return
+        yield Row(PART, ways.pop().name, LEFT_OUT, note=f"the hosts talk over loopback, because {lacks[0]}")
     width, tokens, rate = (128, 16, "50mbit") if emulated else (512, 256, "1gbit")
     ddp = Program("ddp", 60, width, tokens=tokens)
     programs = [ddp, *(Program(name, 10, width, tokens=tokens) for name in ("fsdp", "fsdp_bf16", "moe", "graph"))]
-    with tempfile.TemporaryDirectory() as folder, Testbed(_HOSTS, _NICS, rate, burst=BURST_BYTES) as bed:
+    hosts = contextlib.nullcontext() if lacks else Testbed(_HOSTS, _NICS, rate, burst=BURST_BYTES)
+    with tempfile.TemporaryDirectory() as folder, hosts as bed:
         jobs, references = _Jobs(bed, Path(folder), gpus, emulated, seconds), {}
-        for way in (_ALONE, *_WAYS):
+        for way in (_ALONE, *ways):
             chosen = [ddp] if way.has_slow_nic else programs
             lines, failure = jobs.run(way, chosen)
             if failure:

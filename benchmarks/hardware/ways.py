@@ -39,13 +39,13 @@ def _parts_of(way: Way, number: int, seconds: float) -> Iterator[Part]:
 
 
 def compare(number: int, seconds: float) -> Iterator[Row]:
-    """A part with one row. Theseus has not failed where NCCL alone fails too."""
+    """A part with one row. It is left out only if the driver lacks a function."""
     parts = [part for way in WAYS for part in _parts_of(way, number, seconds)]
     rows: dict[str, list[Row]] = {way.name: [] for way in WAYS}
     for part, outcome in zip(parts, run_together(parts, seconds, whole_groups), strict=True):
         rows[part.name] += outcome.rows
     troubles = {name: found[0] for name, own in rows.items() if (found := [row for row in own if row.verdict != GOOD])}
-    verdict = LEFT_OUT if ALONE.name in troubles else BAD if troubles else GOOD
+    verdict = BAD if any(row.verdict == BAD for own in rows.values() for row in own) else LEFT_OUT if troubles else GOOD
     notes: dict[str, list[str]] = {}
     for name, row in troubles.items():
         notes.setdefault(row.note, []).append(name)

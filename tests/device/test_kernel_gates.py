@@ -22,7 +22,7 @@ from benchmarks.gpu import sass
 from benchmarks.gpu.gpu_model import with_counts
 from benchmarks.rigs.nvrtc import Nvrtc
 from theseus_py import _core, gpu_model
-from theseus_py.check.gpu import kernels, rates
+from theseus_py.check.gpu import drawn, kernels, rates
 
 pytestmark = pytest.mark.skipif(sass.find_nvdisasm() is None, reason="no nvdisasm: pip install nvidia-cuda-nvdisasm")
 
@@ -172,3 +172,4 @@ def test_the_kernels_that_measure_a_gpu_fit_their_thread_blocks(nvrtc: Nvrtc, sm
     assert (compiled.spill_bytes, compiled.stack_bytes) == (0, 0)
     assert compiled.registers * rates.THREADS <= 1 << 16
     assert all(f".entry {name}(" in compiled.ptx for name in rates.NAMES)
+    assert ".entry pattern(" in nvrtc.compile(kernels.source_of(drawn.PATTERN), kernels.HEADERS, sm).ptx

@@ -29,7 +29,7 @@ def rows_of(name, number, state, lacking):
 @pytest.mark.parametrize("situation", situations.ALL, ids=lambda each: each.__name__)
 def test_a_situation_ends_as_on_nccl_alone(situation, tmp_path):
     (row,) = rows_of("situations", situations.ALL.index(situation), tmp_path, real_nccl.lacking(EMULATED_NCCL))
-    # The emulated machine has no managed memory.
+    # The emulated machine has no pools.
     assert row.verdict == (LEFT_OUT if situation is situations.pooled_memory else GOOD), row
 
 

@@ -25,7 +25,8 @@ int cuGreenCtxStreamCreate(Stream* stream, uintptr_t context, unsigned flags, in
   CUDA_TRY(cuStreamCreateWithPriority(stream, flags, priority));
   return told(gpus().set_partition(current(), *stream, static_cast<int>(context)));
 }
-int cuStreamGetGreenCtx(Stream stream, uintptr_t* context) {
+int cuStreamGetCtx_v2(Stream stream, uintptr_t* primary, uintptr_t* context) {
+  set(primary, device_of(stream) + 1);
   const Result<int> partition = gpus().partition(device_of(stream), stream);
   return partition.ok() ? set(context, *partition) : told(partition.status());
 }

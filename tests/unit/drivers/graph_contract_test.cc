@@ -52,6 +52,7 @@ TEST_P(GraphContract, CapturedWorkRunsOnlyWhenItsGraphIsLaunched) {
     const Capture active = take(driver().capture(0, on));
     EXPECT_EQ(active.state, Capture::State::Active);
     EXPECT_NE(active.id, 0u);
+    for (const Stream asked : {on, Stream{}}) EXPECT_EQ(take(driver().partition(0, asked)), 0);
     expect_ok(driver().fill(0, memory, 7, 4, on));
   });
   EXPECT_EQ(take(driver().capture(0, on)).state, Capture::State::None);

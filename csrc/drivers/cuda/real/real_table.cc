@@ -67,7 +67,7 @@ Status initialise(const Symbols& symbols, const std::string& library, DriverTabl
   };
   if (table.version >= 12000) optional(table.cuLaunchKernelEx, "cuLaunchKernelEx");
   optional(table.cuMemGetHandleForAddressRange, "cuMemGetHandleForAddressRange");
-  optional(table.cuStreamGetGreenCtx, "cuStreamGetGreenCtx");
+  optional(table.cuStreamGetCtx, "cuStreamGetCtx_v2");
   optional(table.cuGreenCtxGetDevResource, "cuGreenCtxGetDevResource");
   const CUresult result = init(0);
   if (result == kCudaSuccess) return {};

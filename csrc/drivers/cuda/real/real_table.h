@@ -91,8 +91,8 @@ struct DriverTable {
   CUresult (*cuLaunchKernelEx)(const CUlaunchConfig*, CUfunction, void**, void**) = nullptr;
   // Null before CUDA 11.7.
   CUresult (*cuMemGetHandleForAddressRange)(void*, CUdeviceptr, size_t, int, unsigned long long) = nullptr;
-  // Null before CUDA 12.4, which brought green contexts.
-  CUresult (*cuStreamGetGreenCtx)(CUstream, CUgreenCtx*) = nullptr;
+  // Null before CUDA 12.5, which brought the streams of green contexts.
+  CUresult (*cuStreamGetCtx)(CUstream, CUcontext*, CUgreenCtx*) = nullptr;
   CUresult (*cuGreenCtxGetDevResource)(CUgreenCtx, CUdevResource*, int) = nullptr;
   int version = 0;  // of the driver: 12040 is CUDA 12.4
 

@@ -88,11 +88,12 @@ Result<Capture> RealDriver::capture(int device, Stream stream) {
 
 Result<int> RealDriver::partition(int device, Stream stream) {
   constexpr int kOfMultiprocessors = 1;
-  if (table_.cuStreamGetGreenCtx == nullptr) return 0;
+  if (table_.cuStreamGetCtx == nullptr) return 0;
   CUdevResource resource{};
   THESEUS_TRY(enqueue(device, "ask for a stream's multiprocessors", [&] {
+    CUcontext primary = nullptr;
     CUgreenCtx context = nullptr;
-    const CUresult asked = table_.cuStreamGetGreenCtx(raw(stream), &context);
+    const CUresult asked = table_.cuStreamGetCtx(raw(stream), &primary, &context);
     if (asked != kCudaSuccess || context == nullptr) return asked;
     return table_.cuGreenCtxGetDevResource(context, &resource, kOfMultiprocessors);
   }));
