@@ -40,9 +40,11 @@ class _Clock:
     def run(self, works: Sequence[Callable[[], object]]) -> tuple[float, float]:
         """Returns the seconds of the slowest rank on its GPU, and a rank's mean seconds on the host."""
         host = 0.0
+        device.set_current(0)
         with held(device.driver(), self._gate.handle):
             cuda("cuEventRecordWithFlags", self._opened, c_void_p(self._gate.handle), 0)
             for stream, (begin, end), work in zip(self._streams, self._spans, works, strict=True):
+                device.set_current(stream.device)
                 cuda("cuStreamWaitEvent", c_void_p(stream.handle), self._opened, 0)
                 cuda("cuEventRecordWithFlags", begin, c_void_p(stream.handle), 0)
                 start = time.perf_counter()
@@ -82,7 +84,6 @@ def _replays_of(works: Sequence[Callable[[], None]], streams: Sequence[device.St
         graphs.begin(stream.handle)
         work()
         replays.append(partial(graphs.replay, graphs.end(stream.handle), stream.handle))
-    device.set_current(0)
     return replays
 
 
