@@ -40,10 +40,12 @@ class _Way:
     has_slow_nic: bool = False
 
 
+# That setting prints no line, so the log must show that the communicators are Theseus's.
+_ON_KERNELS, _READY = ["env", "THESEUS_DEVICE=cuda", "NCCL_DEBUG=INFO"], " is ready"
 _ALONE = _Way("NCCL alone", [])
 _WAYS = (
     _Way("theseus run", THESEUS_RUN, "the net plugin carries"),
-    _Way("our kernels", ["env", "THESEUS_DEVICE=cuda", *THESEUS_RUN], "Theseus's kernels", has_same_bits=False),
+    _Way("our kernels", [*_ON_KERNELS, *THESEUS_RUN], _READY, has_same_bits=False),
     _Way("theseus run, one NIC at a tenth", THESEUS_RUN, "the net plugin carries", has_slow_nic=True),
 )
 
@@ -113,8 +115,10 @@ class _Jobs:
             Job(self._bed or _Loopback(), command, hosts, hear).wait(self._seconds)
         except (JobFailed, TimeoutError) as error:
             return lines, shorten(next((line for line in lines if "Error" in line), str(error)), 300)
-        said = " ".join(line for line in lines if line.startswith("theseus: "))
-        return lines, "" if way.says in said or not self._bed else f'it does not say "{way.says}", but: {said}'
+        if self._bed and not any(way.says in line for line in lines):
+            said = " ".join(line for line in lines if line.startswith("theseus: "))
+            return lines, f'it does not say "{way.says}", but: {said}'
+        return lines, ""
 
 
 def _row(way: _Way, program: Program, steps: Sequence[Step], reference: Sequence[Step]) -> Row:
