@@ -57,7 +57,10 @@ ON_CHANGE = {
             *(f"unit/test_{name}.py" for name in ("ci_skips", "figures", "fork_server", "googletest", "sampling")),
             *(f"unit/python/test_{name}.py" for name in ("*_figures", "heals", "scoreboard")),
         ),
-        (*GPU_MACHINE, "benchmarks", "csrc/drivers/cuda", "tests/device", "tests/unit/drivers"),
+        (
+            *(*GPU_MACHINE, "benchmarks", "csrc/base", "csrc/drivers/cuda", "csrc/kernels"),
+            *("resccl", "theseus_py/healing", "theseus_py/testbed", "tests/device", "tests/unit/drivers"),
+        ),
     ),
     # Our own kernels, which a job runs only if it asks for them, and the commands that check them.
     "kernels": Stage(
@@ -67,7 +70,7 @@ ON_CHANGE = {
         ),
         (
             *(*LIBRARY, *GPU_MACHINE, "theseus_py/check", "theseus_py/perf", "theseus_py/cli", "benchmarks/gpu"),
-            "benchmarks/hardware",
+            *("benchmarks/hardware", "benchmarks/harness", "resccl", "theseus_py/testbed", "tests/unit/resccl"),
             *("tests/abi", "tests/process", "tests/unit/engines", "tests/unit/runtime", "tests/unit/transport"),
         ),
     ),
@@ -78,16 +81,20 @@ ON_CHANGE = {
             *("resccl", "leveller", "hermod", "flowsim", "theseus_common", "benchmarks/leveller", "benchmarks/resccl"),
             *(f"csrc/{layer}" for layer in ("base", "kernels", "priority", "schedule", "compiler", "select")),
             *("csrc/flowsim", "csrc/leveller_shim", "csrc/bindings", ":(glob)tests/unit/*.h"),
+            *(":(glob)theseus_py/*", "theseus_py/cli"),
         ),
     ),
     # PyTorch's backend on host memory.
-    "backend": Stage(("torch/*",), (*LIBRARY, "theseus_py/torch", "hermod", "examples")),
+    "backend": Stage(
+        ("torch/*",), (*LIBRARY, "theseus_py/torch", "theseus_py/agent", "hermod", "examples", "benchmarks/rigs")
+    ),
     # Its tests are those marked `nvidia`.
     "nccl": Stage(
         (),
         (
             *(*LIBRARY, *GPU_MACHINE, "csrc/net_plugin", "csrc/net_check", "csrc/profiler", "benchmarks/verbs"),
-            *("benchmarks/gpu", "benchmarks/hardware"),
+            *("benchmarks/gpu", "benchmarks/hardware", "benchmarks/harness", "benchmarks/scoreboard"),
+            *("csrc/leveller_shim", "theseus_py/testbed", "tests/process", "tests/cluster"),
             *("theseus_py/cli", "theseus_py/agent", "theseus_py/check", "theseus_py/torch"),
             *("tests/abi", "tests/real_nccl", "tests/training", "tests/site_plugin", "tests/unit/leveller_shim"),
         ),

@@ -1,10 +1,12 @@
 """A stage of CI is left out only while its files are those with which it has passed."""
 
+import ast
 import fnmatch
 import subprocess
 
 import pytest
 import stages
+from sampling import MARKED
 from unit.test_sampling import collected, ids_in
 
 pytestmark = pytest.mark.skipif(not (stages.ROOT / ".git").exists(), reason="this is no clone: run git clone")
@@ -55,6 +57,28 @@ def test_every_path_of_a_stage_exists(stage):
     tests, sources = stages.ON_CHANGE[stage]
     paths = [*stages.COMMON, *sources, *(f"tests/{pattern}" for pattern in tests)]
     assert [path for path in paths if not stages.listed(path)] == []
+
+
+def imported_by(file):
+    """The files of the project that a file of tests imports itself."""
+    modules = []
+    for node in ast.walk(ast.parse((stages.ROOT / file).read_text())):
+        if isinstance(node, ast.Import):
+            modules += [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            modules += [node.module, *(f"{node.module}.{alias.name}" for alias in node.names)]
+    stems = [folder + module.replace(".", "/") for module in filter(None, modules) for folder in ("", "tests/")]
+    return {name for stem in stems for name in (f"{stem}.py", f"{stem}/__init__.py") if (stages.ROOT / name).exists()}
+
+
+@pytest.mark.parametrize("stage", stages.ON_CHANGE)
+def test_a_stage_has_what_its_tests_import(stage):
+    if stage == "nccl":
+        files = stages.listed(*(f"tests/{pattern.partition('::')[0]}" for pattern in MARKED["nvidia"]))
+    else:
+        files = [file for file in stages.listed("tests") if stages.quick_stage_of(file.removeprefix("tests/")) == stage]
+    imported = {name for file in files if file.endswith(".py") for name in imported_by(file)}
+    assert imported and sorted(imported - set(stages.files_of(stage))) == []
 
 
 def test_the_stage_essential_has_a_test_for_each_of_its_patterns():
