@@ -74,8 +74,9 @@ bool Chain::site_is_open() {
   return std::ranges::any_of(members_, [](const auto& each) { return each.second.has_site; });
 }
 
+// Exclusively, so that no other thread writes an older mask afterwards.
 void Chain::publish() {
-  const std::shared_lock lock(mutex_);
+  const std::unique_lock lock(mutex_);
   for (const auto& [context, member] : members_) member.masks->publish();
 }
 

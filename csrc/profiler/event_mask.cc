@@ -75,9 +75,16 @@ void EventMask::stop_timing() {
   publish();
 }
 
+void EventMask::pause_timing(bool begins) {
+  const std::lock_guard lock(mutex_);
+  pauses_ += begins ? 1 : -1;
+  publish();
+}
+
 void EventMask::publish() {
   const bool has_steps = wants_steps_ && (capturing_ > 0 || resting_ == 0);
-  const int events = kProxyOperation | (has_steps ? kProxyStep : 0) | (times_kernels_ ? kKernelChannel : 0);
+  const int events =
+      kProxyOperation | (has_steps ? kProxyStep : 0) | (times_kernels_ && pauses_ == 0 ? kKernelChannel : 0);
   for (int* const mask : masks_) {
     if (const std::atomic_ref shared(*mask); shared != events) shared = events;
   }

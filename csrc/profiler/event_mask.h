@@ -15,7 +15,8 @@ class EventMask {
   static EventMask& instance();
 
   // For each communicator. `mask` is written until it is removed as often as it was added. `version`: NCCL's.
-  // `is_guarded`: stop_timing() comes before each call that this release cannot time (drivers/nccl/stamp_guard.h).
+  // `is_guarded`: stop_timing() or a pause precedes each call that this release cannot time
+  // (drivers/nccl/stamp_guard.h).
   void add(int* mask, int version, int hosts, bool is_guarded = false);
   void remove(int* mask);
 
@@ -29,6 +30,8 @@ class EventMask {
   void note_transfer() { has_local_calls_.store(true, std::memory_order_relaxed); }
   void count_launch(uint64_t now);
   void stop_timing();
+  // Begins or ends a pause, whose calls take no stamps. Only for a guarded release, which still counts them.
+  void pause_timing(bool begins);
   // Once off, kernel events stay off: NCCL's counts on the CPU and on the GPU no longer agree.
   bool times_kernels() const { return times_kernels_.load(std::memory_order_relaxed); }
 
@@ -38,6 +41,7 @@ class EventMask {
   std::mutex mutex_;
   std::multiset<int*> masks_;
   std::atomic<bool> times_kernels_{true};
+  int pauses_ = 0;
   bool wants_steps_ = false;
   bool has_graphs_ = false;
   std::atomic<bool> has_local_calls_{false};  // that may involve no other host

@@ -96,7 +96,8 @@ Handle enter_call(Watched& watched, const CollectiveCallEvent& call) {
 
 template <class Task>
 Handle launch_call(Watched& watched, const Task& task, uint32_t request) {
-  if (EventMask::instance().times_kernels())
+  const bool was_paused = std::is_same_v<Task, TransferEvent> && nccl::stamps_need_guard(watched.identity().version);
+  if (EventMask::instance().times_kernels() && !was_paused)
     return {kCall, 0, watched.launch(task.function, task.type, task.count, task.channels) + 1, request};
   watched.kernels().miss();
   return {kCall, 0, 0, request};

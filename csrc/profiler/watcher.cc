@@ -15,6 +15,7 @@
 #include "drivers/cuda/real/program_gpus.h"
 #include "drivers/nccl/stamp_guard.h"
 #include "hot_swap/job_log.h"
+#include "profiler/chain.h"
 #include "profiler/event_mask.h"
 #include "profiler/meeting.h"
 #include "profiler/own_rails.h"
@@ -54,6 +55,12 @@ bool may_time_kernels() {
   return process != nullptr && process == std::to_string(getpid());
 }
 
+void obey_guard(nccl::StampOrder order) {
+  EventMask& mask = EventMask::instance();
+  order == nccl::StampOrder::End ? mask.stop_timing() : mask.pause_timing(order == nccl::StampOrder::Pause);
+  if (Chain* const chain = Chain::in_use) chain->publish();
+}
+
 // Only the watch thread uses it.
 class Watcher {
  public:
@@ -81,8 +88,7 @@ class Watcher {
     begin_period(entry.since_ns);
     if (!may_time_kernels_) EventMask::instance().stop_timing();
     const bool is_guarded = nccl::stamps_need_guard(identity.version) && knows_communicators();
-    if (is_guarded && EventMask::instance().times_kernels())
-      nccl::guard_stamps([] { EventMask::instance().stop_timing(); });
+    if (is_guarded && EventMask::instance().times_kernels()) nccl::guard_stamps(obey_guard);
     EventMask::instance().add(mask, identity.version, identity.hosts, is_guarded);
     watched_by_slot[slot] = entry.watched.get();
     return slot;

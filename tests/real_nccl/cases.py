@@ -322,20 +322,22 @@ def event_recorded_again(rank):
 
 
 def sums_around_calls_that_take_no_stamps(rank):
-    """An all-to-all with short and long messages and one to the rank itself, and a graph that is never launched."""
+    """Groups of short and long messages, at last with one to the rank itself, and a graph that is never launched."""
     comm, nccl = rank.join(), rank.nccl
+    sent = rank.on_gpu(np.full(1 << 16, rank.number, np.int32))
     check_sum(rank, comm, 1000)
-    counts = [70001 if (rank.number + peer) % 3 else 8 for peer in range(rank.ranks)]
-    sent, received = ([rank.on_gpu(np.full(each, value, np.int32)) for each in counts] for value in (rank.number, -1))
-    rank.check(nccl.ncclGroupStart())
-    for peer, count in enumerate(counts):
-        rank.check(nccl.ncclSend(pointer(sent[peer]), size(count), INT32, peer, comm, rank.stream))
-        rank.check(nccl.ncclRecv(pointer(received[peer]), size(count), INT32, peer, comm, rank.stream))
-    rank.check(nccl.ncclGroupEnd(), comm)
-    rank.synchronize()
-    assert all((each == peer).all() for peer, each in enumerate(received))
+    for left_out in (rank.number, None):
+        counts = {peer: 1 << 16 if (rank.number + peer) % 3 else 8 for peer in range(rank.ranks) if peer != left_out}
+        received = {peer: rank.on_gpu(np.full(count, -1, np.int32)) for peer, count in counts.items()}
+        rank.check(nccl.ncclGroupStart())
+        for peer, count in counts.items():
+            rank.check(nccl.ncclSend(pointer(sent), size(count), INT32, peer, comm, rank.stream))
+            rank.check(nccl.ncclRecv(pointer(received[peer]), size(count), INT32, peer, comm, rank.stream))
+        rank.check(nccl.ncclGroupEnd(), comm)
+        check_sum(rank, comm, 1000)
+        assert all((each == peer).all() for peer, each in received.items())
     with rank.captured(rank.stream) as graph:
-        rank.check(all_reduce(rank, comm, sent[0], INT32))
+        rank.check(all_reduce(rank, comm, sent, INT32))
     check_sum(rank, comm, 1000)
     rank.driver("cuGraphDestroy", graph)
     rank.check(nccl.ncclCommDestroy(comm))

@@ -96,10 +96,13 @@ def test_a_slow_gpu_is_named_on_each_release_under_theseus(of_users):
         assert "rank 1 on host host0 is persistently slower" in cluster.said()
 
 
-def test_stamps_end_before_the_calls_that_they_would_break(of_users):
+@pytest.mark.parametrize("beside_the_sites_profiler", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
+def test_stamps_stay_out_of_the_calls_that_they_would_break(of_users, tmp_path, beside_the_sites_profiler):
     """With stamps, NCCL 2.27 fails at the messages of two protocols in one group."""
     with Cluster(of_users, hosts=1, ranks_per_host=4, rate=None) as cluster:
         settings = PATH | {"THESEUS_PROFILER_KERNELS": "on", "NCCL_MAX_P2P_NCHANNELS": "1"}
+        if beside_the_sites_profiler:
+            settings |= {"NCCL_PROFILER_PLUGIN": build_plugins(tmp_path / "site.so", 4), "SITE_MASK": "0"}
         cluster.start("real_nccl.cases.sums_around_calls_that_take_no_stamps", UNDER_THESEUS, settings)
         cluster.results(120)
 

@@ -55,6 +55,7 @@ def test_a_job_heals_with_nccls_bits(nccl, network):
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("nccl", OF_PYTORCH)
 def test_a_slow_gpu_is_named(nccl):
+    """The layout begins with sends and receives, which these releases cannot time."""
     row = ROWS["tp_fsdp"]
     with Training(nccl=nccl) as job:
         job.on_gpus(script_of(replace(row.program, steps=ENDLESS)), flops=row.flops)

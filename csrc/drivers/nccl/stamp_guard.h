@@ -1,8 +1,10 @@
 // Up to release 2.30, NCCL's proxy thread follows the time stamps of its kernels, which is safe only for eager
-// collectives. With stamps, a group of transfers can end in an internal error, a send to oneself gives later calls the
-// stamps of earlier ones, and a graph can leave the proxy waiting for ever. NCCL tells its profiler of such a call
-// after it has decided on the stamps, so this library, which makes the call, tells the profiler before.
+// collectives. With stamps, a group of transfers can end in an internal error, and a graph can leave the proxy waiting
+// for ever. NCCL tells its profiler of such a call after it has decided on the stamps, so this library, which makes the
+// call, tells the profiler before.
 #pragma once
+
+#include <functional>
 
 #include "drivers/nccl/calls.h"
 
@@ -10,16 +12,25 @@ namespace theseus::nccl {
 
 constexpr bool stamps_need_guard(int release) { return release >= 22700 && release < 23100; }
 
-// For the profiler, which stays loaded. `end` turns the stamps off for good, and is thread-safe.
-void guard_stamps(void (*end)());
+enum class StampOrder : uint8_t { Pause, Resume, End };
 
-// Whether end_stamps() must come before a call that is captured, or that runs as transfers.
-bool guards_stamps();
-void end_stamps();
+// For the profiler, which stays loaded. `obey` is thread-safe. Pauses nest, and End is final.
+void guard_stamps(void (*obey)(StampOrder));
 
-constexpr bool runs_as_transfers(Collective collective) {
-  return collective == Collective::SendRecv || collective == Collective::AllToAll || collective == Collective::Gather ||
-         collective == Collective::Scatter;
-}
+// Whether NCCL's counts of work on the CPU and on the GPU may differ after this call of `rank`. All later calls would
+// then get the stamps of earlier ones.
+bool may_shift_stamps(const Call& call, int rank);
+
+// Lives while NCCL is given the call.
+class StampGuard {
+ public:
+  StampGuard(const Call& call, int rank, const std::function<bool()>& is_captured);
+  ~StampGuard();
+  StampGuard(const StampGuard&) = delete;
+  StampGuard& operator=(const StampGuard&) = delete;
+
+ private:
+  void (*paused_)(StampOrder) = nullptr;
+};
 
 }  // namespace theseus::nccl

@@ -164,9 +164,7 @@ Status RealComm::submit(const nccl::Call& call, const ResolvedOp& op) {
   void* const comm = handle();
   if (comm == nullptr) return real_comm_ended();
   THESEUS_TRY(check_family());
-  if (nccl::guards_stamps() && (nccl::runs_as_transfers(call.collective) || may_be_captured(call.stream))) {
-    nccl::end_stamps();
-  }
+  const nccl::StampGuard stamps(call, place_.rank, [&] { return may_be_captured(call.stream); });
   const nccl::Library& library = real_library();
   if (!nccl::has_function(library, call.collective)) return submit_as_transfers(comm, call);
   nccl::Call resolved = call;

@@ -2,6 +2,7 @@
 
 #include <gtest/gtest.h>
 
+#include "drivers/nccl/stamp_guard.h"
 #include "profiler/abi.h"
 #include "profiler/event_mask.h"
 
@@ -97,6 +98,30 @@ TEST(EventMask, AnOlderReleaseTimesKernelsOnlyBehindTheGuard) {
     events.add(&mask, 22809, 2, is_guarded);
     EXPECT_FALSE(mask & kKernelChannel);
   }
+}
+
+TEST(EventMask, StampsReturnAfterTheLastPause) {
+  EventMask events;
+  int mask = 0;
+  events.add(&mask, 22809, 2, /*is_guarded=*/true);
+  for (const bool begins : {true, true, false}) {
+    events.pause_timing(begins);
+    EXPECT_FALSE(mask & kKernelChannel);
+  }
+  events.pause_timing(false);
+  EXPECT_TRUE(mask & kKernelChannel);
+}
+
+TEST(StampGuard, KnowsTheTransfersThatOnlyTheGpuCounts) {
+  const auto shifts = [](Collective collective, size_t bytes, int peer) {
+    return nccl::may_shift_stamps({collective, true, nullptr, nullptr, bytes, DataType::Uint8, 0, peer, nullptr}, 0);
+  };
+  EXPECT_FALSE(shifts(Collective::Broadcast, 8, 0));
+  EXPECT_FALSE(shifts(Collective::SendRecv, 8, 1));
+  EXPECT_FALSE(shifts(Collective::SendRecv, 2 << 20, 1));
+  EXPECT_TRUE(shifts(Collective::SendRecv, (2 << 20) + 1, 1)) << "31 parts of 68 KiB leave nothing for the 32nd";
+  EXPECT_TRUE(shifts(Collective::SendRecv, 8, 0));
+  EXPECT_TRUE(shifts(Collective::AllToAll, 8, 1));
 }
 
 TEST(EventMask, OnlyGraphsBetweenHostsGetStamps) {
