@@ -141,7 +141,8 @@ ncclResult_t register_with_real_nccl(ncclComm_t comm, Communicator* communicator
     };
     THESEUS_TRY(add(real_comm, win));
     const ncclComm_t other = real_comm_of_collectives(*communicator);
-    return other == real_comm ? Status() : add(other, of_collectives.get());
+    if (other != real_comm) (void)add(other, of_collectives.get());  // only a matter of speed
+    return Status();
   };
   // NCCL returns neither a window nor an error for memory that it cannot register.
   const auto after = [comm, communicator, buff, size, win, of_collectives] {

@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstring>
+#include <map>
+#include <mutex>
 #include <optional>
 #include <string>
 
@@ -56,20 +58,30 @@ struct EarlyProperties {
 
 // Programs ask before their first call of the device API, which brings the communicator with GIN. The question is not
 // collective, so a communicator of this rank alone answers for that one.
-Status add_coming_gin(const RealComm& real, ncclCommProperties_t* props) {
-  RealComm::Place alone{.device = real.place().device, .config = nullptr, .network = {real.place().network.with_gin}};
+Result<EarlyProperties> properties_with_gin(const RealComm::Place& place, EarlyProperties asked) {
+  static auto& mutex = *new std::mutex;
+  static auto& by_device = *new std::map<int, EarlyProperties>;
+  const std::lock_guard lock(mutex);
+  if (by_device.contains(place.device)) return by_device.at(place.device);
   const Result<std::string> id = RealComm::create_id();
   THESEUS_TRY(id.status());
-  const Result<std::unique_ptr<RealComm>> probe = RealComm::join(*id, std::move(alone), Deadline::never());
+  const Result<std::unique_ptr<RealComm>> probe = RealComm::join(
+      *id, {.device = place.device, .config = nullptr, .network = {place.network.with_gin}}, Deadline::never());
   THESEUS_TRY(probe.status());
+  THESEUS_TRY(nccl::call(*real_nccl()->library, "ncclCommQueryProperties", (*probe)->handle(), &asked));
+  THESEUS_TRY((*probe)->destroy());
+  return by_device[place.device] = asked;
+}
+
+Status add_coming_gin(const RealComm& real, ncclCommProperties_t* props) {
   EarlyProperties told{};
   std::memcpy(&told, props, sizeof told);
-  EarlyProperties with_gin = told;
-  THESEUS_TRY(nccl::call(*real_nccl()->library, "ncclCommQueryProperties", (*probe)->handle(), &with_gin));
-  told.gin_type = with_gin.gin_type;
-  told.has_device_api |= with_gin.has_device_api && with_gin.gin_type != 0;
+  const Result<EarlyProperties> with_gin = properties_with_gin(real.place(), told);
+  THESEUS_TRY(with_gin.status());
+  told.gin_type = with_gin->gin_type;
+  told.has_device_api |= with_gin->has_device_api && with_gin->gin_type != 0;
   std::memcpy(props, &told, sizeof told);
-  return (*probe)->destroy();
+  return {};
 }
 
 }  // namespace

@@ -87,7 +87,7 @@ class Watcher {
     if (gpu_.empty()) gpu_ = std::move(gpu);
     begin_period(entry.since_ns);
     if (!may_time_kernels_) EventMask::instance().stop_timing();
-    const bool is_guarded = nccl::stamps_need_guard(identity.version) && knows_communicators();
+    const bool is_guarded = nccl::stamps_need_guard(identity.version) && nccl::GuardedCreation::is_going_on();
     if (is_guarded && EventMask::instance().times_kernels()) nccl::guard_stamps(obey_guard);
     EventMask::instance().add(mask, identity.version, identity.hosts, is_guarded);
     watched_by_slot[slot] = entry.watched.get();

@@ -6,6 +6,7 @@ namespace theseus::nccl {
 namespace {
 
 std::atomic<void (*)(StampOrder)> stamp_profiler{nullptr};
+std::atomic<int> guarded_creations{0};
 
 // NCCL divides a transfer among a power of two of channels, in whole pages, which can leave nothing for the last.
 bool may_leave_a_channel_empty(size_t bytes) {
@@ -31,6 +32,12 @@ bool may_shift_stamps(const Call& call, int rank) {
     default: return false;
   }
 }
+
+GuardedCreation::GuardedCreation() { ++guarded_creations; }
+
+GuardedCreation::~GuardedCreation() { --guarded_creations; }
+
+bool GuardedCreation::is_going_on() { return guarded_creations > 0; }
 
 StampGuard::StampGuard(const Call& call, int rank, const std::function<bool()>& is_captured) {
   const auto obey = stamp_profiler.load();

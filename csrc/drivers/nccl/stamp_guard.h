@@ -21,6 +21,15 @@ void guard_stamps(void (*obey)(StampOrder));
 // then get the stamps of earlier ones.
 bool may_shift_stamps(const Call& call, int rank);
 
+// Lives while NCCL creates a communicator for this library. The calls of any other never pass a StampGuard.
+struct GuardedCreation {
+  GuardedCreation();
+  ~GuardedCreation();
+  GuardedCreation(const GuardedCreation&) = delete;
+  GuardedCreation& operator=(const GuardedCreation&) = delete;
+  static bool is_going_on();
+};
+
 // Lives while NCCL is given the call.
 class StampGuard {
  public:

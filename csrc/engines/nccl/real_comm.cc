@@ -90,6 +90,7 @@ Result<std::unique_ptr<RealComm>> RealComm::join(const std::string& id, Place pl
   std::packaged_task<Made()> task([real_id, place, limit = deadline.with_cancel(nullptr)]() -> Made {
     become_library_thread("theseus-nccl");
     THESEUS_TRY(select_gpu(place.device));
+    const nccl::GuardedCreation creation;
     void* comm = nullptr;
     const Status begun =
         accepted(place.config == nullptr
@@ -115,6 +116,7 @@ bool RealComm::can_split() { return handle() != nullptr && real_library().functi
 Result<std::unique_ptr<RealComm>> RealComm::derive(Members members, Place child, const Deadline& deadline) {
   void* const comm = handle();
   if (comm == nullptr) return real_comm_ended();
+  const nccl::GuardedCreation creation;
   // Without a config, it gets all of its parent's.
   if (child.config != nullptr) child.config = config_with_network(child.config, child.network.name);
   // A non-blocking communicator fills it in later, perhaps after this call has given up.
