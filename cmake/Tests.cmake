@@ -101,10 +101,6 @@ function(theseus_simulation name layer)
   target_link_libraries(test_${name} PRIVATE theseus_${layer} GTest::gtest GTest::gtest_main)
 endfunction()
 theseus_simulation(control_plane bootstrap)
-# With the plugin's objects instead of its library, which would build the runtime too: the plugin does not call that.
-theseus_simulation(rdma_paths engines)
-target_sources(test_rdma_paths PRIVATE $<TARGET_OBJECTS:theseus_net_plugin>)
-set_target_properties(theseus_net_plugin PROPERTIES OPTIMIZE_DEPENDENCIES ON)
 
 if(THESEUS_SANITIZE MATCHES "address")
   # A program of its own, so that `make asan-simulations` need not compile the transport's other tests.
@@ -123,16 +119,26 @@ if(sources)
     ENVIRONMENT "LSAN_OPTIONS=use_tls=0:suppressions=${PROJECT_SOURCE_DIR}/tests/emu/no_leaks.txt")
 endif()
 
-# The emulator as a libibverbs.so.1, and the verbs backend's contract, which runs on that or on real devices.
+# The emulated libibverbs on the simulated fabric and as a libibverbs.so.1, and the verbs backend's contract, which
+# runs on that or on real devices.
 if(TARGET theseus_leveller_shim)
   set(folder "${PROJECT_SOURCE_DIR}/tests/unit/leveller_shim/program")
+  file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/unit/leveller_shim/emulator/core/*.cc")
+  add_library(verbs_core STATIC EXCLUDE_FROM_ALL ${sources})
+  target_include_directories(verbs_core PUBLIC "${PROJECT_SOURCE_DIR}/tests" "${PROJECT_SOURCE_DIR}/csrc")
+  target_include_directories(verbs_core SYSTEM PUBLIC "${THESEUS_VERBS_INCLUDE}")
+  # With the plugin's objects instead of its library, which would build the runtime too: the plugin does not call that.
+  theseus_simulation(rdma_paths engines)
+  target_sources(test_rdma_paths PRIVATE $<TARGET_OBJECTS:theseus_net_plugin>)
+  set_target_properties(theseus_net_plugin PROPERTIES OPTIMIZE_DEPENDENCIES ON)
+  target_link_libraries(test_rdma_paths PRIVATE verbs_core)
   file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/unit/leveller_shim/emulator/*.cc")
   add_library(verbs_emulator STATIC EXCLUDE_FROM_ALL ${sources})
-  set_target_properties(verbs_emulator PROPERTIES UNITY_BUILD OFF)
-  target_include_directories(verbs_emulator PUBLIC "${PROJECT_SOURCE_DIR}/tests")
-  target_link_libraries(verbs_emulator PUBLIC theseus_leveller_shim)
+  # A program that does not call the functions of libibverbs must be able to leave them out.
+  set_target_properties(verbs_core verbs_emulator PROPERTIES UNITY_BUILD OFF)
+  target_link_libraries(verbs_emulator PUBLIC verbs_core Threads::Threads ${CMAKE_DL_LIBS})
   target_link_libraries(test_leveller_shim PRIVATE verbs_emulator)
-  add_library(verbs_emulated SHARED "${folder}/libibverbs.cc")
+  add_library(verbs_emulated SHARED "${folder}/links.cc")
   target_link_libraries(verbs_emulated PRIVATE verbs_emulator)
   target_link_options(verbs_emulated PRIVATE "LINKER:--version-script=${folder}/libibverbs.map")
   set_target_properties(verbs_emulated PROPERTIES

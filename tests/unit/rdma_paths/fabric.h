@@ -1,4 +1,5 @@
-// Two hosts' RDMA NICs and the network between them, on the simulated kernel's clock. libibverbs.cc is its interface.
+// Two hosts' RDMA NICs and the network between them, on the simulated kernel's clock. It is a wire of the emulated
+// libibverbs.
 //
 // Time is modelled per work request. A NIC shares its link fairly among its queue pairs, reads a request's source when
 // it transmits it, and repeats all that is unacknowledged after a loss. What is on the wire outlives its sender.
@@ -7,13 +8,14 @@
 #include <array>
 #include <cstdint>
 #include <deque>
-#include <optional>
+#include <memory>
 #include <queue>
 #include <string>
 #include <vector>
 
 #include "drivers/verbs/abi.h"
 #include "unit/control_plane/simulated_kernel.h"
+#include "unit/leveller_shim/emulator/core/core.h"
 
 namespace theseus::simulated {
 
@@ -52,44 +54,14 @@ struct NicFaults {
   bool hides_completions = false;
 };
 
-struct Nic : abi::Context, NicFaults {
-  int host = 0;
-  int rail = 0;
-  abi::Device listed = {};
-  abi::Channel channel = {};
-  std::deque<struct Queue*> notified;
-  uint32_t ece_options = 0;  // 0: it has no ECE
+struct Nic : emulated::Device, NicFaults {
+  int event_fd = -1, channel_fd = -1;
   Link wire, loopback;
   uint64_t drains = 0;      // how often all its writes have been forced out of PCIe's queues
   uint64_t sent_bytes = 0;  // that have arrived at another NIC
 };
 
-struct Domain {
-  Nic* nic = nullptr;
-  int users = 0;
-};
-
-struct Key : abi::Memory {
-  int access = 0;
-  bool alive = true;
-};
-
-struct Queue : abi::Queue {
-  struct Entry {
-    abi::Completion completion;
-    Pair* pair;
-    uint64_t frees;  // the pair's send queue up to this request; 0: it is of a receive
-    uint64_t visible_at;
-  };
-  std::deque<Entry> entries;
-  size_t capacity = 0;
-  void* key = nullptr;
-  bool armed = false;
-  int users = 0;
-};
-
 struct WorkRequest {
-  uint64_t id = 0;
   abi::Segment local = {};
   uint64_t remote = 0;
   uint32_t remote_key = 0;
@@ -118,8 +90,7 @@ class Dma {
   virtual void deregistered(uint64_t /*address*/, size_t /*bytes*/) {}
 };
 
-struct Pair : abi::Pair {
-  enum : int { kFailed = 6, kDestroyed };
+struct Pair : emulated::Pair {
   struct Packet {
     uint64_t sequence;
     uint64_t round;
@@ -127,23 +98,11 @@ struct Pair : abi::Pair {
     Cargo cargo;
   };
 
-  Nic& nic() const { return *domain->nic; }
-  uint64_t posted() const { return acknowledged + requests.size(); }
+  Nic& nic() const { return *static_cast<Nic*>(device); }
 
-  Domain* domain = nullptr;
-  Queue* queue = nullptr;
-  abi::Capacity capacity = {};
-  int state = 0;
   Pair* peer = nullptr;
-  unsigned access = 0;
-  uint32_t send_psn = 0, receive_psn = 0;
-  uint32_t ece_options = 0;
-  uint64_t timeout_ns = 0;
-  int retries = 0;
-
-  // Requests are numbered from 0.
-  std::deque<WorkRequest> requests;  // the unacknowledged ones
-  uint64_t freed = 0, acknowledged = 0, transmitted = 0;
+  std::deque<WorkRequest> requests;  // what the unfinished ones carry
+  uint64_t transmitted = 0;
   std::deque<Packet> packets;  // on the wire
   uint64_t last_arrival = 0;
   uint64_t round = 0;  // of retransmission
@@ -151,17 +110,12 @@ struct Pair : abi::Pair {
   bool will_repeat = false;
   bool awaits_link = false;
   uint64_t virtual_finish = 0;
-
   uint64_t received = 0;
-  uint32_t receives = 0;       // that a write can use
-  uint32_t held_receives = 0;  // with those whose completion has not been polled
-  uint64_t receive_id = 0;
 };
 
-class Fabric final : public Hardware {
+// A call that hardware would refuse as the caller's mistake fails the test.
+class Fabric final : public emulated::Core, public Hardware {
  public:
-  enum : int { kProtectionError = 4, kFlushed = 5, kAccessError = 10, kRetriesExceeded = 12 };  // ibv_wc_status
-
   static Fabric& get();
   Fabric();
 
@@ -176,27 +130,29 @@ class Fabric final : public Hardware {
   void mend();
   // Once all objects are destroyed.
   void start_anew();
-  void fail(Pair& pair, int status);
 
   uint64_t latency_ns = 0;
-  double firmware_seconds = 0;     // that a thread takes to make or connect a queue pair
-  bool purges_completions = true;  // of a destroyed pair, as mlx5 does
+  double firmware_seconds = 0;  // that a thread takes to make or connect a queue pair
   int nics_per_switch = 1;
   Dma* dma = nullptr;
-  int objects = 0;      // domains, keys, queues and pairs that are alive
   uint64_t digest = 0;  // of every event and its time
 
-  // --- For libibverbs.cc. Objects stay until start_anew(), so that a late use is found.
+  std::array<Nic, size_t{2} * kMostNics> nics = {};
+  // By number. They stay until start_anew(), since what is on the wire outlives its sender.
+  std::vector<std::shared_ptr<Pair>> pairs;
+  Kernel& kernel = Kernel::get();
+
+  // --- For the kernel.
   uint64_t due() const override { return events_.empty() ? UINT64_MAX : events_.top().at; }
   void run_next() override;
-  void send_next(Pair& pair);
 
-  std::array<Nic, size_t{2} * kMostNics> nics = {};
-  std::deque<Key> keys;
-  std::deque<Queue> queues;
-  std::deque<Pair> pairs;  // by number
-  std::deque<Domain> domains;
-  Kernel& kernel = Kernel::get();
+  // --- For libibverbs.
+  int post_send(ibv_qp* qp, ibv_send_wr* request, ibv_send_wr** bad) override;
+  bool has_dscp(const ibv_ah_attr& /*address*/) override { return true; }
+  int resolve(const ibv_ah_attr& /*address*/) override { return 0; }
+  int open_counter(emulated::Device& device, bool of_channel) override;
+  bool count_down(int fd) override;
+  bool is_down(const emulated::Device& device) const override { return static_cast<const Nic&>(device).down > 0; }
 
  private:
   enum class Kind : uint8_t { Transmitted, Arrived, Acknowledged, Refused, TimedOut, RnrOver, Visible };
@@ -210,8 +166,19 @@ class Fabric final : public Hardware {
     bool operator<(const Event& other) const { return at != other.at ? at > other.at : order > other.order; }
   };
 
+  void misused(const char* mistake) override { report(mistake); }
+  void count_up(int fd) override { raise(fd); }
+  std::shared_ptr<emulated::Pair> new_pair(emulated::Device* device) override;
+  int prepare(emulated::Pair& base, ibv_qp_state to, const ibv_qp_attr& attributes, int mask) override;
+  void carry(emulated::Pair& pair, const ibv_send_wr& request) override;
+  void drop_requests(emulated::Pair& pair) override { static_cast<Pair&>(pair).requests.clear(); }
+  void completed(emulated::Pair& pair, emulated::Queue& queue) override;
+  bool is_visible(const emulated::Queue& queue, const emulated::Queue::Entry& entry) const override;
+  void deregistered(const emulated::Region& region) override;
+  void destroyed(emulated::Pair& pair) override;
+
   void schedule(uint64_t delay_ns, Kind kind, Pair& pair, uint64_t value = 0);
-  bool allows(const Pair& pair, uint32_t key, uint64_t address, uint32_t bytes, int access) const;
+  void send_next(Pair& pair);
   void serve(Link& link);
   void transmit(Pair& pair);
   void arrive(Pair& pair, const Pair::Packet& packet);
@@ -219,15 +186,10 @@ class Fabric final : public Hardware {
   void repeat_later(Pair& pair, const Pair::Packet& packet, Kind why);
   void repeat(Pair& pair, bool timed_out);
   void acknowledge(Pair& pair, uint64_t count);
-  void complete(Pair& pair, uint64_t id, int status, uint64_t frees, uint32_t immediate = 0);
-  void notify(Queue& queue);
 
   std::priority_queue<Event> events_;
   uint32_t order_ = 0;
   uint64_t began_ = 0;
 };
-
-// The function of libibverbs with this name, or null.
-void* verbs_function(const std::string& name);
 
 }  // namespace theseus::simulated

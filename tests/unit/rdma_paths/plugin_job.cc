@@ -32,7 +32,7 @@ Peer peer_of(World& world, int host) {
   for (int rail = 0; rail < world.nics; ++rail) {
     peer.rails.push_back(peer.server[0]);
     peer.nics.push_back(id_of(host, rail));
-    peer.attachments.push_back({.name = world.fabric.nic(host, rail).listed.name, .megabits = 400'000});
+    peer.attachments.push_back({.name = world.fabric.nic(host, rail).name, .megabits = 400'000});
   }
   peer.rdma.ports = peer.attachments;
   return peer;
@@ -121,7 +121,7 @@ void PluginJob::connect(const Shape& shape) {
     const nccl_net::Memory all{side.buffers[0]->data(), side.buffers.size() * NcclBuffer::kBytes, on_gpu,
                                on_gpu ? 0 : -1};
     side.region = side.end->register_memory(all).value();
-    text.append(index == kSender ? " from " : " to ").append(nic.listed.name).append(on_gpu ? " (GPU)" : "");
+    text.append(index == kSender ? " from " : " to ").append(nic.name).append(on_gpu ? " (GPU)" : "");
   }
   world_.note(text + (shape.ll128 ? " under LL128" : ""));
 }

@@ -139,7 +139,7 @@ class PluginRun {
     const auto& [sender, receiver] = last().sides;
     const std::string both = sender.failure.message() + receiver.failure.message();
     require(!receiver.failure.ok(), "a receive succeeds although there is no safe way");
-    require(both.find(own_nic(side).listed.name) != std::string::npos, "no error names the NIC");
+    require(both.find(own_nic(side).name) != std::string::npos, "no error names the NIC");
     require(!is_unsafe || both.find("NCCL_NET_GDR_LEVEL") != std::string::npos, "no error names the setting");
   }
 
@@ -267,7 +267,7 @@ TEST(StandIn, IsNoPortOfTheOwnFusedDevice) {
   World world(0);
   world.set({});
   std::vector<const verbs::Port*> by_path;
-  for (const int rail : {0, 1, 1, 2}) by_path.push_back(verbs::port_named(world.fabric.nic(0, rail).listed.name));
+  for (const int rail : {0, 1, 1, 2}) by_path.push_back(verbs::port_named(world.fabric.nic(0, rail).name));
   const auto ports = nccl_net::EndPorts::of(by_path, 2);
   EXPECT_EQ(ports.near, first_paths(3));
   EXPECT_EQ(ports.stand_in, only_path(3));

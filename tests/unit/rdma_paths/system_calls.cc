@@ -4,9 +4,11 @@
 
 #include <csignal>
 #include <cstring>
+#include <map>
 #include <thread>
 
 #include "bootstrap/event_loop.h"
+#include "drivers/verbs/library.h"
 #include "drivers/verbs/port.h"
 #include "unit/rdma_paths/world.h"
 
@@ -26,14 +28,18 @@ void start_thread(std::thread*, std::unique_ptr<std::thread::_State> state) {
 void detach_thread() asm("__wrap__ZNSt6thread6detachEv");
 void detach_thread() {}
 
+static const Nic& nic_of(const verbs::Port& port) {
+  return static_cast<Nic&>(emulated::device_of(reinterpret_cast<ibv_context*>(port.context())));
+}
+
 // These three read the real machine. A NIC's PCI address is its rail.
 std::string pci_folder(const verbs::Port& port) asm("__wrap__ZNK7theseus5verbs4Port10pci_folderB5cxx11Ev");
-std::string pci_folder(const verbs::Port& port) { return std::to_string(static_cast<Nic*>(port.context())->rail); }
+std::string pci_folder(const verbs::Port& port) { return std::to_string(nic_of(port).rail); }
 
 verbs::PciDistance distance_to(const verbs::Port& port, const std::string& address) asm(
     "__wrap__ZNK7theseus5verbs4Port11distance_toERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE");
 verbs::PciDistance distance_to(const verbs::Port& port, const std::string& address) {
-  const Nic& own = *static_cast<Nic*>(port.context());
+  const Nic& own = nic_of(port);
   const bool is_near = Fabric::get().are_near(own, Fabric::get().nic(own.host, std::stoi(address)));
   return is_near ? verbs::PciDistance::Pix : verbs::PciDistance::Sys;
 }
@@ -49,7 +55,15 @@ int __real_getrlimit(int resource, rlimit* limit);
 void* __wrap_dlopen(const char* name, int) {
   return name != nullptr && std::strcmp(name, "libibverbs.so.1") == 0 ? &Fabric::get() : nullptr;
 }
-void* __wrap_dlsym(void*, const char* name) { return verbs_function(name); }
+
+void* __wrap_dlsym(void*, const char* name) {
+#define THESEUS_OFFER(function, ...) {"ibv_" #function, reinterpret_cast<void*>(&ibv_##function)},
+  const std::map<std::string, void*> functions = {THESEUS_VERBS_FUNCTIONS(THESEUS_OFFER) THESEUS_OFFER(dealloc_pd)
+                                                      THESEUS_OFFER(reg_dmabuf_mr) THESEUS_OFFER(query_ece)
+                                                          THESEUS_OFFER(set_ece) THESEUS_OFFER(is_fork_initialized)};
+#undef THESEUS_OFFER
+  return functions.contains(name) ? functions.at(name) : nullptr;
+}
 
 int __wrap_getrlimit(int resource, rlimit* limit) {
   if (resource != RLIMIT_MEMLOCK) return __real_getrlimit(resource, limit);

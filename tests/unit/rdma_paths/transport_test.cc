@@ -162,7 +162,7 @@ class TransportRun final : public Job {
     for (const int host : {0, 1}) {
       std::vector<verbs::Port*> ports(world_.nics);
       for (int rail = 0; rail < world_.nics; ++rail)
-        ports[rail] = verbs::port_named(world_.fabric.nic(host, rail).listed.name);
+        ports[rail] = verbs::port_named(world_.fabric.nic(host, rail).name);
       ranks_[host] = std::make_unique<MultiRail>(VerbsBackend::open(communicator, host, listeners, ports).value(), host,
                                                  peers, options);
     }
@@ -285,10 +285,10 @@ TEST(TransportSimulation, ASeedReplays) {
   alarm(60);
   World world(0);
   const Nic& nic = world.fabric.nic(0, 0);
-  for (const int fd : {nic.event_fd, nic.channel.fd}) world.kernel.at(fd).state = Tcp::State::Ended;
+  for (const int fd : {nic.event_fd, nic.channel_fd}) world.kernel.at(fd).state = Tcp::State::Ended;
   world.pause(1);
-  std::cerr << verbs::port_named(nic.listed.name)->status().message();
-  _exit(world.kernel.is_watched(nic.event_fd) || world.kernel.is_watched(nic.channel.fd) ? 1 : 0);
+  std::cerr << verbs::port_named(nic.name)->status().message();
+  _exit(world.kernel.is_watched(nic.event_fd) || world.kernel.is_watched(nic.channel_fd) ? 1 : 0);
 }
 
 // In a process of its own, since the port never comes back.

@@ -79,8 +79,8 @@ World::World(uint64_t seed) : random_(seed) {
   reported = false;
   began_ = kernel.now();
   idle_sockets_ = kernel.open_sockets();
-  idle_objects_ = fabric.objects;
-  if (idle_objects_ == std::ssize(fabric.nics)) fabric.start_anew();
+  idle_objects_ = fabric.objects();
+  if (idle_objects_ == fabric.nics.size()) fabric.start_anew();
   kernel.latency = 5e-5;
   fabric.latency_ns = 2'000;
   fabric.firmware_seconds = 1e-3;
@@ -92,10 +92,10 @@ World::World(uint64_t seed) : random_(seed) {
 World::~World() {
   fabric.dma = &plain_dma;
   mend();
-  const auto is_clean = [this] { return fabric.objects == idle_objects_ && kernel.open_sockets() == idle_sockets_; };
+  const auto is_clean = [this] { return fabric.objects() == idle_objects_ && kernel.open_sockets() == idle_sockets_; };
   kernel.run(100, is_clean);
   kernel.start_anew(0);
-  require(fabric.objects == idle_objects_, "domains, keys or queues are left");
+  require(fabric.objects() == idle_objects_, "domains, keys or queues are left");
   require(kernel.open_sockets() == idle_sockets_, "sockets are left open");
   for (const std::string& name : set_names_) unsetenv(name.c_str());
 }
@@ -189,29 +189,28 @@ void World::flap(Nic& nic, double period, int times) {
 }
 
 void World::inflict(Nic& nic, Fault fault, double seconds) {
-  note(std::string(nic.listed.name) + " " + kFaultNames[static_cast<size_t>(fault)] + " for " +
-       std::to_string(seconds));
+  note(std::string(nic.name) + " " + kFaultNames[static_cast<size_t>(fault)] + " for " + std::to_string(seconds));
   apply(nic, fault, 1);
   after(seconds, [this, &nic, fault] { apply(nic, fault, -1); });
 }
 
 void World::fail_a_pair() {
   std::vector<Pair*> alive;
-  for (Pair& pair : fabric.pairs) {
-    if (pair.state < Pair::kFailed) alive.push_back(&pair);
+  for (const std::shared_ptr<Pair>& pair : fabric.pairs) {
+    if (pair->state < IBV_QPS_ERR) alive.push_back(pair.get());
   }
   if (!alive.empty()) fail(*alive[draw(static_cast<int>(alive.size()))]);
 }
 
 void World::fail(Pair& pair) {
-  note("queue pair " + std::to_string(pair.number) + " of " + pair.nic().listed.name + " fails");
-  fabric.fail(pair, Fabric::kFlushed);
+  note("queue pair " + std::to_string(pair.qp.qp_num) + " of " + pair.nic().name + " fails");
+  fabric.fail(pair, IBV_WC_WR_FLUSH_ERR);
 }
 
 void World::interrupt_a_transfer() {
   std::vector<Pair*> busy;
-  for (Pair& pair : fabric.pairs) {
-    if (pair.state == abi::kReadyToSend && !pair.requests.empty()) busy.push_back(&pair);
+  for (const std::shared_ptr<Pair>& pair : fabric.pairs) {
+    if (pair->state == IBV_QPS_RTS && !pair->requests.empty()) busy.push_back(pair.get());
   }
   if (busy.empty()) return;
   Pair& pair = *busy[draw(static_cast<int>(busy.size()))]->peer;

@@ -97,7 +97,7 @@ class World {
   int mends_ = 0;
   uint64_t began_ = 0;
   size_t idle_sockets_ = 0;
-  int idle_objects_ = 0;
+  size_t idle_objects_ = 0;
 };
 
 }  // namespace theseus::simulated

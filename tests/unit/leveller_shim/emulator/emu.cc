@@ -10,136 +10,66 @@
 
 namespace theseus {
 
-EmulatedVerbs::EmulatedVerbs(uint32_t first_number) : next_number_(first_number) {}
-EmulatedVerbs::~EmulatedVerbs() = default;
-
-ibv_cq* EmulatedVerbs::create_cq(int entries) {
-  auto queue = std::make_unique<Queue>();
-  queue->cq.cqe = entries;
-  ibv_cq* const handle = &queue->cq;
-  queues_[handle] = std::move(queue);
-  return handle;
-}
-
-ibv_srq* EmulatedVerbs::create_srq() {
-  auto srq = std::make_unique<Srq>();
-  ibv_srq* const handle = &srq->srq;
-  srqs_[handle] = std::move(srq);
-  return handle;
-}
-
 ibv_qp* EmulatedVerbs::create_qp(ibv_cq* send_cq, ibv_cq* recv_cq, uint32_t sends, uint32_t receives,
                                  bool all_signalled, ibv_srq* srq) {
-  auto pair = std::make_unique<Pair>();
-  pair->qp.qp_num = next_number_++;
-  pair->qp.qp_type = IBV_QPT_RC;
-  pair->qp.send_cq = send_cq;
-  pair->qp.recv_cq = recv_cq;
-  pair->qp.srq = srq;
-  pair->sends = sends;
-  pair->receives = receives;
-  pair->all_signalled = all_signalled;
-  ibv_qp* const handle = &pair->qp;
-  pairs_[handle->qp_num] = std::move(pair);
-  return handle;
+  return create_qp(
+      nullptr,
+      {nullptr, send_cq, recv_cq, srq, {sends, receives, 0, 0, UINT32_MAX}, IBV_QPT_RC, all_signalled ? 1 : 0});
 }
 
-void EmulatedVerbs::limit_inline(ibv_qp* qp, uint32_t bytes) { pair(qp).inline_bytes = bytes; }
+std::shared_ptr<emulated::Pair> EmulatedVerbs::new_pair(emulated::Device* /*device*/) {
+  auto made = std::make_shared<Pair>();
+  made->qp.qp_num = next_number_++;
+  return made;
+}
 
-void EmulatedVerbs::destroy_qp(ibv_qp* qp) { pairs_.erase(qp->qp_num); }
+EmulatedVerbs::Pair& EmulatedVerbs::pair(ibv_qp* qp) const { return static_cast<Pair&>(*pairs_.at(qp->qp_num)); }
 
-int EmulatedVerbs::destroy_cq(ibv_cq* cq) {
-  const auto uses = [cq](const auto& each) { return each.second->qp.send_cq == cq || each.second->qp.recv_cq == cq; };
-  if (std::ranges::any_of(pairs_, uses)) return EBUSY;
-  queues_.erase(cq);
+int EmulatedVerbs::prepare(emulated::Pair& pair, ibv_qp_state to, const ibv_qp_attr& attributes, int mask) {
+  auto& self = static_cast<Pair&>(pair);
+  if ((mask & IBV_QP_AV) != 0 && resolve(attributes.ah_attr) != 0) return ETIMEDOUT;
+  if ((mask & IBV_QP_RQ_PSN) != 0) self.expected_psn = attributes.rq_psn & kPsnMask;
+  if ((mask & IBV_QP_SQ_PSN) != 0) self.next_psn = self.unsent = self.acknowledged = attributes.sq_psn & kPsnMask;
+  if (to != IBV_QPS_RESET) return 0;
+  self.partial.clear();
+  self.inside = self.complained = false;
+  self.next_psn = self.unsent = self.acknowledged = self.expected_psn = 0;
+  self.waited = self.tries = self.not_ready = 0;
   return 0;
 }
 
-uint64_t EmulatedVerbs::completed(ibv_cq* cq) const { return queues_.at(cq)->completed; }
-
-EmulatedVerbs::Pair& EmulatedVerbs::pair(ibv_qp* qp) const { return *pairs_.at(qp->qp_num); }
-
-int EmulatedVerbs::post_srq_recv(ibv_srq* srq, ibv_recv_wr* request) {
-  for (; request != nullptr; request = request->next) srqs_.at(srq)->posted.push_back(Receive::of(*request));
-  return 0;
+int EmulatedVerbs::resolve(const ibv_ah_attr& /*address*/) {
+  if (unanswered_resolutions == 0) return 0;
+  --unanswered_resolutions;
+  return ETIMEDOUT;
 }
 
-int EmulatedVerbs::post_recv(ibv_qp* qp, ibv_recv_wr* request, ibv_recv_wr** bad) {
-  Pair& self = pair(qp);
-  for (; request != nullptr; request = request->next) {
-    const bool full = self.posted.size() >= self.receives;
-    if (full || self.state == IBV_QPS_RESET || qp->srq != nullptr) {
-      *bad = request;
-      return full ? ENOMEM : EINVAL;
-    }
-    self.posted.push_back(Receive::of(*request));
-    if (self.state == IBV_QPS_ERR) flush(self);
+int EmulatedVerbs::query_qp(ibv_qp* qp, ibv_qp_attr* attributes, int mask) {
+  const int error = Core::query_qp(qp, attributes, mask);
+  attributes->rq_psn = pair(qp).expected_psn;
+  attributes->sq_psn = pair(qp).next_psn;
+  return error;
+}
+
+void EmulatedVerbs::carry(emulated::Pair& pair, const ibv_send_wr& request) {
+  auto& self = static_cast<Pair&>(pair);
+  const int access = request.opcode == IBV_WR_RDMA_READ ? IBV_ACCESS_LOCAL_WRITE : 0;
+  const auto is_allowed = [&](const ibv_sge& piece) { return allows(self, piece, access); };
+  if (checks_keys_ && self.state == IBV_QPS_RTS && (request.send_flags & IBV_SEND_INLINE) == 0 &&
+      !std::all_of(request.sg_list, request.sg_list + request.num_sge, is_allowed)) {
+    std::ranges::rotate(self.unfinished, self.unfinished.end() - 1);  // so that this request gets the error
+    return fail(self, IBV_WC_LOC_PROT_ERR);
   }
-  return 0;
+  Message& message = self.outstanding.emplace_back(Message::of(request));
+  message.first = self.next_psn;
+  message.packets = std::max<uint32_t>(1, (message.length + packet_bytes(self) - 1) / packet_bytes(self));
+  self.next_psn = (self.next_psn + message.packets) & kPsnMask;
+  if (self.state != IBV_QPS_RTS) return;
+  if (self.outstanding.size() == 1) self.waited = 0;
+  send_from(self, self.unsent);
 }
 
-int EmulatedVerbs::post_send(ibv_qp* qp, ibv_send_wr* request, ibv_send_wr** bad) {
-  Pair& self = pair(qp);
-  for (; request != nullptr; request = request->next) {
-    const bool is_inline = (request->send_flags & IBV_SEND_INLINE) != 0;
-    const bool full = self.occupied >= self.sends || (is_inline && bytes_of(*request) > self.inline_bytes);
-    const bool known = request->opcode <= IBV_WR_RDMA_READ;  // no atomics and no windows
-    if (full || !known || (self.state != IBV_QPS_RTS && self.state != IBV_QPS_ERR)) {
-      *bad = request;
-      return full ? ENOMEM : EINVAL;
-    }
-    ++self.occupied;
-    ++self.unsignalled;
-    const auto readable = [&](const ibv_sge& piece) { return is_inline || !valid_key_ || valid_key_(*qp, piece, 0); };
-    if (self.state == IBV_QPS_RTS && !std::all_of(request->sg_list, request->sg_list + request->num_sge, readable)) {
-      self.outstanding.emplace_front().id = request->wr_id;
-      fail(self, IBV_WC_LOC_PROT_ERR);
-      continue;
-    }
-    Message message = Message::of(*request);
-    message.signalled = self.all_signalled || (request->send_flags & IBV_SEND_SIGNALED) != 0;
-    if (message.signalled) message.slots = std::exchange(self.unsignalled, 0);
-    const uint32_t packets = std::max<uint32_t>(1, (message.length + packet_bytes(self) - 1) / packet_bytes(self));
-    message.first = self.next_psn;
-    message.packets = packets;
-    self.next_psn = (self.next_psn + packets) & kPsnMask;
-    self.outstanding.push_back(std::move(message));
-    if (self.state == IBV_QPS_ERR) {
-      flush(self);
-    } else {
-      if (self.outstanding.size() == 1) self.waited = 0;
-      send_from(self, self.unsent);
-    }
-  }
-  return 0;
-}
-
-int EmulatedVerbs::poll_cq(ibv_cq* cq, int count, ibv_wc* completions) {
-  Queue& queue = *queues_.at(cq);
-  int taken = 0;
-  for (; taken < count && !queue.entries.empty(); ++taken) {
-    const auto& [completion, slots] = queue.entries.front();
-    completions[taken] = completion;
-    const auto owner = pairs_.find(completion.qp_num);
-    if (owner != pairs_.end()) owner->second->occupied -= std::min(owner->second->occupied, slots);
-    queue.entries.pop_front();
-  }
-  return taken;
-}
-
-void EmulatedVerbs::complete(ibv_cq* cq, const ibv_wc& completion) {
-  Queue& queue = *queues_.at(cq);
-  if (queue.entries.size() >= static_cast<size_t>(cq->cqe)) overflowed_ = true;
-  queue.entries.emplace_back(completion, completing_slots_);
-  ++queue.completed;
-  completing_slots_ = 0;
-}
-
-void EmulatedVerbs::purge(const Pair& pair) {
-  for (ibv_cq* cq : {pair.qp.send_cq, pair.qp.recv_cq}) {
-    std::erase_if(queues_.at(cq)->entries, [&](const auto& entry) { return entry.first.qp_num == pair.qp.qp_num; });
-  }
-}
+void EmulatedVerbs::drop_requests(emulated::Pair& pair) { static_cast<Pair&>(pair).outstanding.clear(); }
 
 bool EmulatedVerbs::lose(ibv_qp* qp) {
   Pair& self = pair(qp);
@@ -153,7 +83,7 @@ bool EmulatedVerbs::deliver(ibv_qp* qp) {
   if (self.wire.empty()) return false;
   Packet packet = std::move(self.wire.front());
   self.wire.pop_front();
-  if (self.dead || packet.source != self.attributes.dest_qp_num) return true;
+  if (packet.source != self.attributes.dest_qp_num) return true;
   if (self.state != IBV_QPS_RTR && self.state != IBV_QPS_RTS) return true;
   if (packet.answer != kRequest) {
     if (self.state == IBV_QPS_RTS) answer_arrived(self, packet);
@@ -166,12 +96,12 @@ bool EmulatedVerbs::deliver(ibv_qp* qp) {
 
 void EmulatedVerbs::transmit(uint32_t to, const Packet& packet) {
   if (const auto peer = pairs_.find(to); peer != pairs_.end()) {
-    peer->second->wire.push_back(packet);
-  } else if (away_) {
-    std::vector<char> bytes(sizeof(PacketHead));
+    static_cast<Pair&>(*peer->second).wire.push_back(packet);
+  } else {
+    std::vector<char> bytes(sizeof(PacketHead) + packet.data.size());
     std::memcpy(bytes.data(), static_cast<const PacketHead*>(&packet), sizeof(PacketHead));
-    bytes.insert(bytes.end(), packet.data.begin(), packet.data.end());
-    away_(to, std::move(bytes));
+    std::ranges::copy(packet.data, bytes.begin() + sizeof(PacketHead));
+    send_away(to, std::move(bytes));
   }
 }
 
@@ -181,17 +111,13 @@ void EmulatedVerbs::arrived(uint32_t to, const std::vector<char>& bytes) {
   Packet packet;
   std::memcpy(static_cast<PacketHead*>(&packet), bytes.data(), sizeof(PacketHead));
   packet.data.assign(bytes.begin() + sizeof(PacketHead), bytes.end());
-  target->second->wire.push_back(std::move(packet));
-}
-
-bool EmulatedVerbs::quiet() const {
-  return std::ranges::all_of(pairs_, [](const auto& each) { return each.second->wire.empty(); });
+  static_cast<Pair&>(*target->second).wire.push_back(std::move(packet));
 }
 
 std::vector<ibv_qp*> EmulatedVerbs::addressed() const {
   std::vector<ibv_qp*> found;
   for (const auto& [number, pair] : pairs_) {
-    if (!pair->wire.empty()) found.push_back(&pair->qp);
+    if (!static_cast<Pair&>(*pair).wire.empty()) found.push_back(&pair->qp);
   }
   return found;
 }
@@ -209,8 +135,8 @@ uint32_t EmulatedVerbs::packet_bytes(const Pair& self) const {
 size_t EmulatedVerbs::window_of(const Pair& self) const {
   if (!network_.has_value() || pairs_.contains(self.attributes.dest_qp_num)) return SIZE_MAX;
   const auto competes = [&self](const auto& each) {
-    const Pair& other = *each.second;
-    return &other != &self && other.qp.context == self.qp.context && !other.outstanding.empty();
+    const emulated::Pair& other = *each.second;
+    return &other != &self && other.qp.context == self.qp.context && !other.unfinished.empty();
   };
   return network_->window_bytes / static_cast<size_t>(1 + std::ranges::count_if(pairs_, competes));
 }
@@ -222,11 +148,11 @@ int EmulatedVerbs::timeout_ticks(const Pair& self) const {
   return 2 + static_cast<int>((int64_t{4096} << self.attributes.timeout) / 1'000'000 / network_->tick_ms);
 }
 
-void EmulatedVerbs::kill(ibv_qp* qp) { pair(qp).dead = true; }
 uint8_t EmulatedVerbs::sent_class(ibv_qp* qp) const { return pair(qp).sent_class; }
 
 void EmulatedVerbs::tick() {
-  for (auto& [number, pair] : pairs_) {
+  for (const auto& [number, each] : pairs_) {
+    auto* const pair = static_cast<Pair*>(each.get());
     if (pair->state != IBV_QPS_RTS || pair->outstanding.empty() || ++pair->waited < timeout_ticks(*pair)) continue;
     pair->waited = 0;
     if (pair->tries++ >= pair->attributes.retry_cnt) {

@@ -1,4 +1,4 @@
-// What the emulator keeps of a queue pair. Private to drivers/verbs.
+// What the wire of packets keeps of a queue pair.
 #pragma once
 
 #include <cstring>
@@ -31,10 +31,8 @@ struct EmulatedVerbs::Packet : PacketHead {
 };
 
 struct EmulatedVerbs::Message {
-  uint64_t id = 0;
   ibv_wr_opcode opcode = IBV_WR_SEND;
-  bool signalled = false;
-  uint32_t slots = 0, first = 0, packets = 1, length = 0, immediate = 0, key = 0;
+  uint32_t first = 0, packets = 1, length = 0, immediate = 0, key = 0;
   uint64_t address = 0;
   std::vector<char> data;
   std::vector<ibv_sge> pieces;  // where a READ puts what it gets
@@ -42,7 +40,6 @@ struct EmulatedVerbs::Message {
 
   static Message of(const ibv_send_wr& request) {
     Message made;
-    made.id = request.wr_id;
     made.opcode = request.opcode;
     made.immediate = request.imm_data;
     made.address = request.wr.rdma.remote_addr;
@@ -57,34 +54,7 @@ struct EmulatedVerbs::Message {
   }
 };
 
-struct EmulatedVerbs::Receive {
-  uint64_t id = 0;
-  std::vector<ibv_sge> pieces;
-
-  static Receive of(const ibv_recv_wr& request) {
-    return {request.wr_id, {request.sg_list, request.sg_list + request.num_sge}};
-  }
-};
-
-struct EmulatedVerbs::Srq {
-  ibv_srq srq{};
-  std::deque<Receive> posted;
-};
-
-struct EmulatedVerbs::Queue {
-  ibv_cq_ex extended{};
-  ibv_cq& cq = *ibv_cq_ex_to_cq(&extended);
-  uint64_t completed = 0;
-  std::deque<std::pair<ibv_wc, uint32_t>> entries;  // with the slots of the send queue that polling them gives back
-};
-
-struct EmulatedVerbs::Pair {
-  ibv_qp_ex extended{};
-  ibv_qp& qp = extended.qp_base;
-  ibv_qp_attr attributes{};
-  ibv_qp_state state = IBV_QPS_RESET;
-  uint32_t sends = 0, receives = 0, occupied = 0, unsignalled = 0, inline_bytes = UINT32_MAX;
-  bool all_signalled = false, dead = false;
+struct EmulatedVerbs::Pair : emulated::Pair {
   uint8_t sent_class = 0;
   // The requester.
   std::deque<Message> outstanding;
@@ -92,19 +62,12 @@ struct EmulatedVerbs::Pair {
   uint32_t unsent = 0;  // the first packet that waits for the window, or next_psn
   int waited = 0, tries = 0, not_ready = 0;
   // The responder.
-  std::deque<Receive> posted;
   uint32_t expected_psn = 0;
   bool complained = false;    // of a packet out of order, or of no receive
   bool inside = false;        // a message whose last packet has not come
   std::vector<char> partial;  // of a SEND
   std::deque<Packet> wire;    // under way to here
 };
-
-inline uint32_t bytes_of(const ibv_send_wr& request) {
-  uint32_t bytes = 0;
-  for (int piece = 0; piece < request.num_sge; ++piece) bytes += request.sg_list[piece].length;
-  return bytes;
-}
 
 // Spreads `data` over the pieces; false: it does not fit.
 inline bool scatter(const std::vector<char>& data, const std::vector<ibv_sge>& pieces) {

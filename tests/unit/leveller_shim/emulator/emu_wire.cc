@@ -33,10 +33,6 @@ bool permits(unsigned access, ibv_wr_opcode opcode) {
   if (is_send(opcode)) return true;
   return (access & (opcode == IBV_WR_RDMA_READ ? IBV_ACCESS_REMOTE_READ : IBV_ACCESS_REMOTE_WRITE)) != 0;
 }
-ibv_wc_opcode completed_as(ibv_wr_opcode opcode) {
-  if (opcode == IBV_WR_RDMA_READ) return IBV_WC_RDMA_READ;
-  return is_send(opcode) ? IBV_WC_SEND : IBV_WC_RDMA_WRITE;
-}
 
 }  // namespace
 
@@ -98,14 +94,13 @@ void EmulatedVerbs::request_arrived(Pair& self, Packet& packet) {
   if (!permits(self.attributes.qp_access_flags, packet.opcode)) return answer(self, packet, kNakInvalid, packet.psn);
   const bool reads = packet.opcode == IBV_WR_RDMA_READ;
   const ibv_sge memory{packet.address, reads ? packet.length : static_cast<uint32_t>(packet.data.size()), packet.key};
-  if (valid_key_ && !is_send(packet.opcode) && memory.length > 0 &&
-      !valid_key_(self.qp, memory, reads ? IBV_ACCESS_REMOTE_READ : IBV_ACCESS_REMOTE_WRITE)) {
+  if (checks_keys_ && !is_send(packet.opcode) && memory.length > 0 &&
+      !allows(self, memory, reads ? IBV_ACCESS_REMOTE_READ : IBV_ACCESS_REMOTE_WRITE)) {
     return answer(self, packet, kNakAccess, packet.psn);
   }
   self.complained = false;
-  std::deque<Receive>& posted = self.qp.srq == nullptr ? self.posted : srqs_.at(self.qp.srq)->posted;
   const bool needs_receive = is_send(packet.opcode) ? packet.first : packet.last && takes_receive(packet.opcode);
-  if (ahead == 0 && needs_receive && posted.empty()) {
+  if (ahead == 0 && needs_receive && self.receives().empty()) {
     self.complained = true;
     return answer(self, packet, kNakNotReady, packet.psn);
   }
@@ -127,26 +122,21 @@ void EmulatedVerbs::execute(Pair& self, Packet& packet) {
     self.partial.insert(self.partial.end(), packet.data.begin(), packet.data.end());
   } else if (!packet.data.empty()) {
     auto* const to = reinterpret_cast<char*>(packet.address);
-    if (!takes_write_ || !takes_write_(self.qp, packet.key, to, packet.data)) write_in_order(to, packet.data);
+    if (!takes_write(self.qp, packet.key, to, packet.data)) write_in_order(to, packet.data);
   }
   answer(self, packet, kAck, packet.psn);
   if (!packet.last || !takes_receive(packet.opcode)) return;
-  std::deque<Receive>& posted = self.qp.srq == nullptr ? self.posted : srqs_.at(self.qp.srq)->posted;
-  const Receive receive = std::move(posted.front());
-  posted.pop_front();
   ibv_wc completion{};
-  completion.wr_id = receive.id;
-  completion.qp_num = self.qp.qp_num;
   completion.byte_len = packet.length;
   completion.opcode = is_send(packet.opcode) ? IBV_WC_RECV : IBV_WC_RECV_RDMA_WITH_IMM;
   if (has_immediate(packet.opcode)) {
     completion.imm_data = packet.immediate;
     completion.wc_flags = IBV_WC_WITH_IMM;
   }
-  if (is_send(packet.opcode) && !scatter(std::exchange(self.partial, {}), receive.pieces)) {
+  if (is_send(packet.opcode) && !scatter(std::exchange(self.partial, {}), self.receives().front().pieces)) {
     completion.status = IBV_WC_LOC_LEN_ERR;
   }
-  complete(self.qp.recv_cq, completion);
+  finish_receive(self, completion);
 }
 
 void EmulatedVerbs::answer_arrived(Pair& self, const Packet& packet) {
@@ -196,45 +186,8 @@ void EmulatedVerbs::acknowledge(Pair& self, uint32_t psn) {
       return;
     }
     self.acknowledged = (last + 1) & kPsnMask;
-    if (message.signalled) {
-      ibv_wc completion{};
-      completion.wr_id = message.id;
-      completion.qp_num = self.qp.qp_num;
-      completion.opcode = completed_as(message.opcode);
-      completing_slots_ = message.slots;
-      complete(self.qp.send_cq, completion);
-    }
+    finish_request(self);
     self.outstanding.pop_front();
-  }
-}
-
-void EmulatedVerbs::fail(Pair& self, ibv_wc_status status) {
-  self.state = self.qp.state = IBV_QPS_ERR;
-  if (!self.outstanding.empty()) {
-    ibv_wc completion{};
-    completion.wr_id = self.outstanding.front().id;
-    completion.status = status;
-    completion.qp_num = self.qp.qp_num;
-    completing_slots_ = 1;
-    complete(self.qp.send_cq, completion);
-    self.outstanding.pop_front();
-  }
-  flush(self);
-}
-
-void EmulatedVerbs::flush(Pair& self) {
-  ibv_wc completion{};
-  completion.status = IBV_WC_WR_FLUSH_ERR;
-  completion.qp_num = self.qp.qp_num;
-  for (const Message& message : std::exchange(self.outstanding, {})) {
-    completion.wr_id = message.id;
-    completing_slots_ = 1;
-    complete(self.qp.send_cq, completion);
-  }
-  completion.opcode = IBV_WC_RECV;
-  for (const Receive& receive : std::exchange(self.posted, {})) {
-    completion.wr_id = receive.id;
-    complete(self.qp.recv_cq, completion);
   }
 }
 

@@ -13,8 +13,6 @@
 #include <sstream>
 #include <utility>
 
-#include "unit/leveller_shim/emulator/emu_pair.h"
-
 namespace theseus::emulated {
 namespace {
 
@@ -41,11 +39,12 @@ Nic make_nic(const std::string& name, int host, int rail, uint32_t ipv4) {
   Nic nic{};  // NOLINT(bugprone-invalid-enum-default-initialization): its type is set below
   nic.host = host;
   nic.rail = rail;
+  nic.ece_options = ece_options_of(host);
   nic.node_type = IBV_NODE_CA;
   name.copy(nic.name, sizeof nic.name - 1);
   if (const char* const sysfs = std::getenv("VERBS_SYSFS")) {
     (sysfs + ("/" + name)).copy(nic.ibdev_path, sizeof nic.ibdev_path - 1);
-    nic.speed = speed_in(nic.ibdev_path);
+    nic.lane_speed = speed_in(nic.ibdev_path);
   }
   nic.gid.global = {0, htobe64(uint64_t{0xffff} << 32 | ipv4)};
   if (number_from("VERBS_INFINIBAND") != 0) {
@@ -83,19 +82,6 @@ int number_from(const char* variable) {
 void give_up(const std::string& why) {
   std::fprintf(stderr, "emulated libibverbs: %s\n", why.c_str());
   std::abort();
-}
-
-__be64 Nic::guid() const { return htobe64(0x0277'00ff'fe00'0000 | host << 8 | rail); }
-
-uint16_t Nic::lid() const {
-  return static_cast<uint16_t>(link_layer == IBV_LINK_LAYER_INFINIBAND ? 1 + (host << 8 | rail) : 0);
-}
-
-ibv_ece Nic::ece() const { return {0x15b3, host % 2 == 0 ? 0b0111U : 0b1110U, 0}; }
-
-bool Nic::has_address(const ibv_ah_attr& address) const {
-  if (link_layer == IBV_LINK_LAYER_INFINIBAND) return address.dlid == lid();
-  return std::memcmp(gid.raw, address.grh.dgid.raw, sizeof gid.raw) == 0;
 }
 
 void Nic::set_link(LinkState state) {

@@ -1,12 +1,10 @@
 // The devices of the emulated libibverbs, as the environment describes them (README.md).
 #pragma once
 
-#include <infiniband/verbs.h>
-
 #include <deque>
 #include <string>
-#include <vector>
 
+#include "unit/leveller_shim/emulator/core/objects.h"
 #include "unit/leveller_shim/program/links.h"
 
 namespace theseus::emulated {
@@ -15,25 +13,16 @@ namespace theseus::emulated {
 int number_from(const char* variable);
 [[noreturn]] void give_up(const std::string& why);
 
-struct Nic : ibv_device {
-  int host = 0;
-  int rail = 0;
+// Neighbouring hosts support different options, so a pair shows whether it has negotiated.
+inline uint32_t ece_options_of(int host) { return host % 2 == 0 ? 0b0111U : 0b1110U; }
+
+struct Nic : Device {
   std::string interface;  // on the testbed
-  ibv_gid gid{};
-  int gid_index = 0;  // the entries before it are empty
-  uint8_t link_layer = IBV_LINK_LAYER_ETHERNET;
-  uint8_t speed = 1;  // of each of four lanes, as in ibv_port_attr
   LinkState link = LinkState::Up;
   int allowance = 0;  // of packets, while it is slow
   EmulatedTraffic traffic;
   EmulatedSideTraffic side_traffic;
-  std::vector<ibv_context*> contexts;
 
-  __be64 guid() const;
-  uint16_t lid() const;
-  // Neighbouring hosts support different options, so a pair shows whether it has negotiated.
-  ibv_ece ece() const;
-  bool has_address(const ibv_ah_attr& address) const;
   void set_link(LinkState state);
   // Takes the link's state from the interface, if it has one.
   void follow_interface();
