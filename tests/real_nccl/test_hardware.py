@@ -10,16 +10,14 @@ import pytest
 from benchmarks.gpu.gpu_check import beside_nccl
 from benchmarks.hardware import situations
 from benchmarks.hardware.training import EMULATED_NCCL
-from benchmarks.rigs import real_nccl, training
+from benchmarks.rigs import training
 from benchmarks.rigs.machine import ROOT
 from theseus_py.check.gpu.parts import Plan
 from theseus_py.check.row import GOOD, LEFT_OUT
 from theseus_py.check.runner import run_part
 
 
-def rows_of(name, number, state, lacking):
-    if lacking:
-        pytest.skip(lacking)
+def rows_of(name, number, state):
     part, rows = [each for each in beside_nccl(Plan(True, False, 2), state) if each.name == name][number], []
     run_part(part, part.seconds, rows.append)
     return rows
@@ -28,7 +26,7 @@ def rows_of(name, number, state, lacking):
 @pytest.mark.usefixtures("newest")
 @pytest.mark.parametrize("situation", situations.ALL, ids=lambda each: each.__name__)
 def test_a_situation_ends_as_on_nccl_alone(situation, tmp_path):
-    (row,) = rows_of("situations", situations.ALL.index(situation), tmp_path, real_nccl.lacking(EMULATED_NCCL))
+    (row,) = rows_of("situations", situations.ALL.index(situation), tmp_path)
     # The emulated machine has no pools.
     assert row.verdict == (LEFT_OUT if situation is situations.pooled_memory else GOOD), row
 
@@ -37,7 +35,9 @@ def test_a_situation_ends_as_on_nccl_alone(situation, tmp_path):
 @pytest.mark.timeout(1200)
 @pytest.mark.usefixtures("newest")
 def test_training_is_that_of_nccl_alone_in_every_way(tmp_path):
-    rows = rows_of("training", 0, tmp_path, training.lacking(nccl=EMULATED_NCCL))
+    if lacking := training.lacking(nccl=EMULATED_NCCL):
+        pytest.skip(f"{lacking}: run make test-training as root")
+    rows = rows_of("training", 0, tmp_path)
     assert [row.verdict for row in rows] == [GOOD] * 11, rows
 
 
