@@ -54,7 +54,7 @@ ON_CHANGE = {
         (
             *("gpu_machine/*", "device/test_ptx_runner.py", "device/test_ptx_fast_forms.py"),
             *("unit/drivers/emulator_test.cc", "unit/drivers/strict_test.cc"),
-            *(f"unit/test_{name}.py" for name in ("ci_skips", "figures", "fork_server", "googletest", "sampling")),
+            *(f"unit/test_{name}.py" for name in ("ci_skips", "fork_server", "googletest", "sampling")),
             *(f"unit/python/test_{name}.py" for name in ("*_figures", "heals", "scoreboard")),
         ),
         (

@@ -20,7 +20,8 @@ def install(kit: Path, folder: Path) -> Path:
     """Returns the Python of a new environment in `folder`, which sees the machine's packages behind its own."""
     venv.create(folder, symlinks=True)
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
-    inherited = "; ".join(f"site.addsitedir({each!r})" for each in site.getsitepackages())
+    own = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
+    inherited = "; ".join(f"site.addsitedir({each!r})" for each in (*own, *site.getsitepackages()))
     (packages / "machine.pth").write_text(f"import site; {inherited}\n")
     (packages / "benchmarks").symlink_to(ROOT / "benchmarks")
     python = folder / "bin" / "python"

@@ -40,13 +40,12 @@ class _Way:
     has_slow_nic: bool = False
 
 
-# That setting prints no line, so the log must show that the communicators are Theseus's.
-_ON_KERNELS, _READY = ["env", "THESEUS_DEVICE=cuda", "NCCL_DEBUG=INFO"], " is ready"
+_ON_PLUGIN, _ON_THESEUS = "Using network Theseus", " is ready"  # lines of NCCL's log, and of ours
 _ALONE = _Way("NCCL alone", [])
 _WAYS = (
-    _Way("theseus run", THESEUS_RUN, "the net plugin carries"),
-    _Way("our kernels", [*_ON_KERNELS, *THESEUS_RUN], _READY, has_same_bits=False),
-    _Way("theseus run, one NIC at a tenth", THESEUS_RUN, "the net plugin carries", has_slow_nic=True),
+    _Way("theseus run", THESEUS_RUN, _ON_PLUGIN),
+    _Way("our kernels", ["env", "THESEUS_DEVICE=cuda", *THESEUS_RUN], _ON_THESEUS, has_same_bits=False),
+    _Way("theseus run, one NIC at a tenth", THESEUS_RUN, _ON_PLUGIN, has_slow_nic=True),
 )
 
 
@@ -81,7 +80,7 @@ class _Jobs:
     def _environment(self, host: int, way: _Way) -> dict[str, str]:
         (state := self._folder / f"host{host}").mkdir(0o700, exist_ok=True)
         nics = self._bed.shape.interfaces() if self._bed else ["lo"]
-        own = {"GLOO_SOCKET_IFNAME": "mgmt0" if self._bed else "lo"}
+        own = {"GLOO_SOCKET_IFNAME": "mgmt0" if self._bed else "lo", "NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "INIT"}
         if way.launcher and not self._bed:
             own["NCCL_NET_PLUGIN"] = "theseus"  # a host with one NIC would not get it
         if self._emulated:
@@ -115,7 +114,7 @@ class _Jobs:
             Job(self._bed or _Loopback(), command, hosts, hear).wait(self._seconds)
         except (JobFailed, TimeoutError) as error:
             return lines, shorten(next((line for line in lines if "Error" in line), str(error)), 300)
-        if self._bed and not any(way.says in line for line in lines):
+        if not any(way.says in line for line in lines):
             said = " ".join(line for line in lines if line.startswith("theseus: "))
             return lines, f'it does not say "{way.says}", but: {said}'
         return lines, ""
