@@ -17,7 +17,7 @@ BUILD := build
 CUDA_VENV := $(BUILD)/cuda-venv
 REAL_NCCL := $(BUILD)/nccl
 # The releases that the tests run. PyTorch 2.10 ships 2.27.5, 2.11 ships 2.28.9, and 2.13 ships 2.29.7.
-NCCL_RELEASES = $(if $(ALL),2.21.5 2.27.5 2.29.3 2.29.7) 2.28.9 2.32.7
+NCCL_RELEASES = $(if $(ALL),2.27.5 2.29.3 2.29.7) 2.21.5 2.28.9 2.32.7
 OLD_TORCH := $(BUILD)/torch-2.11.0
 OLD_TORCHES = $(OLD_TORCH)/.made $(if $(ALL),$(BUILD)/torch-2.10.0/.made)
 SITE_VENV = $(BUILD)/site-venv
