@@ -109,7 +109,7 @@ constexpr int layer_of(uint64_t key) {  // of data-parallel traffic and forward 
 
 // How far the order goes. Which micro-batch is served first matters little where ranks take them in a fixed order
 // anyway, and can delay the result that another stage waits for: on pipelines of many stages, ByType is never slower
-// than sharing (benchmarks/hermod_sim.py).
+// than sharing (the benchmark hermod_sim).
 enum class CoflowOrder : uint8_t {
   ByType,        // what holds up a computation shares links; data-parallel traffic goes behind it, by layer
   ByMicroBatch,  // the whole key, as the paper has it

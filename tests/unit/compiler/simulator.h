@@ -1,5 +1,5 @@
 // A plain executor of plans on integers: the reference that lowering and verifier are held to. All ranks in one thread,
-// TBs run in a random order, connections hold a bounded number of messages. (resccl/interpret.py sees
+// TBs run in a random order, connections hold a bounded number of messages. (tests/unit/resccl/interpret.py sees
 // more: it tracks where data comes from, and finds races even where they do no harm. This one is fast.)
 #pragma once
 
