@@ -94,6 +94,7 @@ std::string encode(const Peer& peer) {
   out.number(static_cast<uint8_t>(peer.offer.made)).number(static_cast<uint8_t>(peer.offer.needed));
   out.number(static_cast<uint8_t>(peer.offer.passed));
   out.text(peer.offer.failure).number(peer.offer.nccl_version);
+  out.number(static_cast<uint8_t>(peer.offer.may_share_gpu));
   out.number(static_cast<uint8_t>(peer.offer.tunes)).number(peer.offer.announced);
   out.number(static_cast<uint8_t>(peer.offer.shares_memory));
   out.number(peer.rdma.usable).number(peer.rdma.required).number(peer.rdma.expected).text(peer.rdma.why_not);
@@ -146,6 +147,7 @@ Result<Peer> decode_peer(const std::string& bytes) {
   peer.offer.passed = in.number<uint8_t>() != 0;
   peer.offer.failure = in.text();
   peer.offer.nccl_version = in.number<int32_t>();
+  peer.offer.may_share_gpu = in.number<uint8_t>() != 0;
   peer.offer.tunes = in.number<uint8_t>() != 0;
   peer.offer.announced = in.number<uint8_t>();
   peer.offer.shares_memory = in.number<uint8_t>() != 0;
