@@ -20,6 +20,8 @@ constexpr uint64_t kMinConnectBackoffNs = 10'000'000;
 constexpr uint64_t kMaxConnectBackoffNs = 500'000'000;
 // The kernel doubles the time between its own attempts, and would miss the end of an outage by as long as that lasted.
 constexpr uint64_t kAttemptNs = 1'000'000'000;
+// A plain socket also connects behind queues of seconds.
+constexpr uint64_t kPlainAttemptNs = 4'000'000'000;
 
 void set_option(int fd, int level, int option, int value) { setsockopt(fd, level, option, &value, sizeof value); }
 
@@ -85,7 +87,7 @@ Status TcpConnector::begin() {
   socket_ = Socket(Fd(descriptor));
   connected_ = false;
   hello_sent_ = 0;
-  retry_at_ns_ = std::min(now_ns() + kAttemptNs, give_up_ns_);
+  retry_at_ns_ = std::min(now_ns() + (route_.like_plain_tcp ? kPlainAttemptNs : kAttemptNs), give_up_ns_);
   set_control_dscp(descriptor);
   set_option(descriptor, IPPROTO_TCP, TCP_NODELAY, 1);
   if (segment_bytes_ > 0) set_option(descriptor, IPPROTO_TCP, TCP_MAXSEG, segment_bytes_);

@@ -56,7 +56,8 @@ RailFailover::~RailFailover() {
   }
 }
 
-// Spare connections open with the first port to a peer, on its pair and the next, so that failover need not wait.
+// Spare connections open with the first port to a peer, on its pair and the next, so that failover need not wait. A user
+// that replaces plain sockets has a MultiRail for each, and gets them only once a message is stuck.
 void RailFailover::add(RailSendPort* port, const PeerRails& rails) {
   const Route& own = port->route();
   Peer& peer = peers_[own.peer];
@@ -72,7 +73,9 @@ void RailFailover::add(RailSendPort* port, const PeerRails& rails) {
   peer.paths[pair].ports.push_back(port);
   ++ports_;
   const size_t next = (pair + 1) % peer.paths.size();
-  for (const size_t each : {pair, next}) open_spare(own.peer, peer, each);
+  for (const size_t each : {pair, next}) {
+    if (!context_.like_plain_tcp) open_spare(own.peer, peer, each);
+  }
   // Without reconnection no spare opens later, so the further pairs of these two NICs get theirs now.
   if (!context_.reconnects) {
     for (size_t each = 0; each < peer.paths.size(); ++each) {

@@ -320,9 +320,9 @@ void RailSendPort::check_connection(uint64_t now, bool heard_elsewhere) {
   // Once other rails have delivered everything, a plan that avoids this one may send the peer nothing more, so no rail
   // hears of it. A connection that cannot be replaced must outlast that.
   if (window_.acknowledged() == posted() && !context_.reconnects) return;
-  // While no rail delivers, spare connections are replaced instead. They or TCP's retries find the outage's end.
-  const bool is_cut_off = static_cast<double>(waiting_ns(now)) > RailSender::silence_limit() / 2 * 1e9;
-  const bool is_kept = context_.reconnects ? context_.like_plain_tcp && is_cut_off : !failover_;
+  // The kernel keeps what no rail has delivered. Spare connections or TCP's retries find the end of an outage.
+  const bool has_undelivered = window_.acknowledged() != posted();
+  const bool is_kept = context_.reconnects ? context_.like_plain_tcp && has_undelivered : !failover_;
   const Status checked = sender_.check(now, heard_elsewhere, is_kept ? context_.patience : 0);
   if (!checked.ok()) lose(checked, !retains());
   if (lost()) sender_.reconnect(now);

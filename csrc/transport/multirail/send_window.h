@@ -57,6 +57,8 @@ class SendWindow {
   void on_delivered(uint64_t bytes);
   // The connection broke: all that has not arrived needs another rail, or the next connection.
   void on_connection_lost();
+  // Whether the present connection has taken this retained message whole.
+  bool is_sent(uint64_t sequence) const { return (at(sequence).flags & kSent) != 0; }
   uint64_t sent_bytes() const { return sent_; }
   uint64_t undelivered_bytes() const { return sent_ - delivered_; }
   uint64_t arrived_bytes() const { return delivered_ - lost_bytes_; }
