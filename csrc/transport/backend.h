@@ -45,6 +45,7 @@ struct Route {
   int peer_rail = 0;            // the peer's number for its NIC, by which it accepts the connection
   int pair = 0;                 // the number that both ranks have for these two NICs
   bool like_plain_tcp = false;  // see MultiRailOptions
+  uint64_t delivered = 0;       // bytes that its earlier connections have delivered, as far as the sender knows
 
   // "rank 3 (node7) over rail 1 (10.0.1.1 - 10.0.1.7:4321)"
   std::string describe() const {
@@ -150,12 +151,14 @@ class SendConnection {
   // --- Measurements, of an open connection. They may cost a system call.
 
   // Bytes taken that the peer's host has not acknowledged; empty where that is unknown. Acknowledged bytes are
-  // delivered: the receiver gets them even if the rail fails afterwards.
+  // delivered: the receiver gets them even if the rail fails afterwards, or else NetBackend::status() fails there.
   virtual std::optional<uint64_t> undelivered_bytes() = 0;
   // Whether bytes wait only because the receiver has no room. False when the peer does not answer.
   virtual bool stalled_by_receiver() = 0;
   // An error if the connection has broken, which send() would only find with something to send.
   virtual Status status() { return {}; }
+  // Whether the other side has closed or reset a connection that can be replaced.
+  virtual bool has_ended() { return false; }
   // For how long the peer's host has not answered retransmissions; 0 if there are none.
   virtual double silent_seconds() = 0;
   // The recent rate of delivery in bytes per second; 0 where that is unknown.
@@ -226,6 +229,8 @@ class NetBackend {
   // Whether a broken connection can be replaced: its receiver can still read all that was delivered, and accept()
   // returns the connections of a route in the order of their generations. Such a backend ignores offers.
   virtual bool can_reconnect() const { return false; }
+  // Whether what a connection has taken is delivered even if the process is killed.
+  virtual bool outlives_process() const { return false; }
   // Whether NICs can access the caller's memory themselves. If not, the next two always fail.
   virtual bool registers_memory() const { return false; }
   virtual Result<std::unique_ptr<MemoryRegion>> register_memory(const MemoryRange& /*range*/) { return no_rdma(); }
@@ -247,7 +252,8 @@ class NetBackend {
   virtual void flush_arrivals() = 0;
   // Waits a short while for what the connections have taken, if it would be lost with the process.
   virtual void linger() {}
-  // A failure outside any connection, such as a peer with more than kMaxUnclaimedChannels unaccepted ones on a rail.
+  // A failure outside any connection, such as a peer with more than kMaxUnclaimedChannels unaccepted ones on a rail, or
+  // a route whose connections have brought less than the Route::delivered of the next one.
   virtual Status status() const = 0;
 
  private:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import time
 
 import numpy as np
-from process.bodies import join, main, say
+from process.bodies import hear, join, main, say
 from process.resets import reset_connections
 
 import theseus_py
@@ -54,6 +55,19 @@ def with_resets(rank, ranks):
         with world.split(0, -rank) as child:
             reset_connections()
             exchange(child, np.empty)
+    say("done")
+
+
+def send_and_die(rank, ranks):
+    world, values = join(rank, ranks), np.arange(50_000, dtype=np.int32)
+    if rank == 1:
+        for _ in range(2):
+            world.send(values, 0)
+        os._exit(0)
+    hear()
+    for _ in range(2):
+        world.recv(data := np.empty_like(values), 1)
+        assert (data == values).all()
     say("done")
 
 

@@ -96,7 +96,7 @@ MATRIX = [
     (transport, ending, (row + column) % 2)
     for row, transport in enumerate(TRANSPORTS)
     for column, ending in enumerate(ENDINGS)
-    # The proxy of a GPU may not have handed its data over yet: see the page's limits.
+    # As with NCCL, a GPU's data is sent only after its stream has passed the call.
     if (transport, ENDINGS[ending]) != ("gpu-tcp", "ended abruptly")
 ]
 

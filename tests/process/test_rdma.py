@@ -76,6 +76,18 @@ def test_failover_from_gpu_memory_needs_no_cuda_queue(state):
         ranks.wait_for("done")
 
 
+@pytest.mark.parametrize("failover", ["1", "0"])
+def test_a_send_that_has_returned_survives_an_abrupt_end(failover):
+    def place(rank):
+        return {"THESEUS_HOST": f"h{rank}", "VERBS_PROCESS": str(rank), "NCCL_IB_HCA": f"rxe{rank}"}
+
+    settings = over_verbs(VERBS_HOSTS="2", VERBS_NICS="2", NCCL_DEBUG="", THESEUS_FAILOVER=failover)
+    with Ranks("rdma_bodies.send_and_die", 2, place, settings) as ranks:
+        ranks[1].wait_for_end()
+        ranks[0].tell()
+        ranks[0].wait_for("done")
+
+
 def test_a_malformed_level_is_named(tmp_path):
     with start("on_gpus", tmp_path / "log", **EMULATED, NCCL_NET_GDR_LEVEL="near") as ranks:
         assert any("NCCL_NET_GDR_LEVEL='near'" in report["message"] for report in ranks.wait_for("crash"))

@@ -7,6 +7,7 @@
 #include <mutex>
 #include <set>
 #include <thread>
+#include <utility>
 
 #include "base/os/interrupt.h"
 #include "base/os/per_process.h"
@@ -15,6 +16,7 @@ namespace theseus {
 namespace {
 
 constexpr double kPeriodSeconds = 0.02;
+constexpr double kWatchSeconds = 1;
 constexpr auto kDeliveryPoll = std::chrono::microseconds(200);
 constexpr int kIdleTicks = 50;  // before the timer stops
 
@@ -25,6 +27,7 @@ struct BackgroundRegistry {
   // Only the watch thread touches what follows.
   EventLoop::TimerId timer = 0;
   int idle = 0;
+  EventLoop::TimerId watch_timer = 0;  // 0: none
 };
 
 BackgroundRegistry& background_registry() {
@@ -33,8 +36,9 @@ BackgroundRegistry& background_registry() {
 
 }  // namespace
 
-BackgroundProgress::BackgroundProgress(std::function<Work()> progress, const void* communicator)
-    : progress_(std::move(progress)), communicator_(communicator) {
+BackgroundProgress::BackgroundProgress(std::function<Work()> progress, std::function<void()> watch,
+                                       const void* communicator)
+    : progress_(std::move(progress)), watch_(std::move(watch)), communicator_(communicator) {
   const std::lock_guard lock(background_registry().mutex);
   background_registry().all.insert(this);
 }
@@ -65,6 +69,7 @@ void BackgroundProgress::start_timer(EventLoop& loop) {
   BackgroundRegistry& registry = background_registry();
   if (registry.running.load() || registry.running.exchange(true)) return;
   loop.post([&registry, &loop] {
+    if (registry.watch_timer == 0) start_watching(loop);
     registry.idle = 0;
     registry.timer = loop.add_timer(kPeriodSeconds, [&registry, &loop] {
       registry.idle = progress_all() != Work::None ? 0 : registry.idle + 1;
@@ -74,6 +79,29 @@ void BackgroundProgress::start_timer(EventLoop& loop) {
       if (progress_all() != Work::None) start_timer(loop);
     });
   });
+}
+
+// While the other timer runs, a lender does not come here to start this one.
+void BackgroundProgress::start_watching(EventLoop& loop) {
+  BackgroundRegistry& registry = background_registry();
+  registry.watch_timer = loop.add_timer(kWatchSeconds, [&registry, &loop] {
+    const std::optional<Work> left = watch_all();
+    if (left.value_or(Work::None) != Work::None) start_timer(loop);
+    if (!left.has_value() && !registry.running.load()) loop.remove_timer(std::exchange(registry.watch_timer, 0));
+  });
+}
+
+std::optional<BackgroundProgress::Work> BackgroundProgress::watch_all() {
+  const std::lock_guard lock(background_registry().mutex);
+  bool any = false;
+  for (BackgroundProgress* each : background_registry().all) {
+    int state = each->state_.load();
+    if (state == kOwned || !each->state_.compare_exchange_strong(state, kBorrowed)) continue;
+    any = true;
+    each->watch_();
+    each->state_.store(kLent, std::memory_order_release);
+  }
+  return any ? std::optional(progress_lent(nullptr)) : std::nullopt;
 }
 
 // A signal handler that calls exit() may have interrupted the lock's holder.

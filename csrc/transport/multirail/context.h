@@ -25,9 +25,10 @@ struct RailContext {
   mutable MemoryRegistry memory{*backend};
   double patience = 0;  // for this and the next, see MultiRailOptions
   bool like_plain_tcp = false;
-  bool reconnects = false;     // broken connections are replaced (sender.h)
-  bool offers_always = false;  // MultiRail::post_all_buffers()
-  bool threaded = false;       // ports defer long messages to ParallelRails
+  bool reconnects = false;       // broken connections are replaced (sender.h)
+  bool awaits_delivery = false;  // a call ends only when its messages are delivered, not when the backend has them
+  bool offers_always = false;    // MultiRail::post_all_buffers()
+  bool threaded = false;         // ports defer long messages to ParallelRails
 
   // A virtual NIC sits above the backend, so what the peer's host has acknowledged has yet to pass the peer's virtual
   // NIC. Only receipts then tell that a message has arrived.

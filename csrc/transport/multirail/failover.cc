@@ -56,8 +56,8 @@ RailFailover::~RailFailover() {
   }
 }
 
-// Spare connections open with the first port to a peer, on its pair and the next, so that failover need not wait. A user
-// that replaces plain sockets has a MultiRail for each, and gets them only once a message is stuck.
+// Spare connections open with the first port to a peer, on its pair and the next, so that failover need not wait. A
+// user that replaces plain sockets has a MultiRail for each, and gets them only once a message is stuck.
 void RailFailover::add(RailSendPort* port, const PeerRails& rails) {
   const Route& own = port->route();
   Peer& peer = peers_[own.peer];
@@ -111,6 +111,14 @@ void RailFailover::renew_spares(int rank, Peer& peer, uint64_t now) {
   for (size_t pair = 0; needed && pair < peer.paths.size(); ++pair) {
     if (stuck) open_spare(rank, peer, pair);
     if (peer.paths[pair].spare != nullptr) peer.paths[pair].spare->reconnect(now);
+  }
+}
+
+void RailFailover::check_idle_spares(int peer, uint64_t now) {
+  const auto found = peers_.find(peer);
+  if (found == peers_.end()) return;
+  for (const Path& path : found->second.paths) {
+    if (path.spare != nullptr) path.spare->check_idle(now);
   }
 }
 
@@ -246,7 +254,7 @@ void RailFailover::decide(Peer& peer, Path& path, uint64_t now) {
     if (stands_still && path.spare != nullptr) path.spare->give_back();
     return try_to_restore(path, path.load * worst_good_rate(peer, path, now), path.lone ? limit : 0, now);
   }
-  if (std::ranges::any_of(path.ports, &RailSendPort::lost)) return avoid(path, now, "lost a connection");
+  if (std::ranges::any_of(path.ports, &RailSendPort::lost_in_use)) return avoid(path, now, "lost a connection");
   if (stands_still) {
     // If the peer does not read, the other paths stand still too. One message tells the two cases apart.
     const uint64_t since = path.meter.moved_at_ns() + limit / 2;

@@ -49,6 +49,8 @@ class RailFailover {
   bool has_other_rail(const Route& route) const;
   // Whether the route's peer gave a sign of life over another rail within the heartbeat timeout.
   bool heard_elsewhere(const Route& route, uint64_t now) const;
+  // As SpareSender::check_idle().
+  void check_idle_spares(int peer, uint64_t now);
   // The spare connections to a peer.
   std::vector<const RailSender*> spares_to(int peer) const;
   // Whether progress() has work even if no request waits.

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <limits>
+#include <set>
 #include <sstream>
 #include <utility>
 
@@ -25,6 +26,7 @@ constexpr uint64_t kMaxIdleSleepNs = 15'000'000;
 constexpr uint64_t kIdleSleepPerPortNs = 80'000;
 // After an outage, a new connection may take this long: an attempt that was lost, and the backoff.
 constexpr uint64_t kReconnectGraceNs = 1'600'000'000;
+constexpr uint64_t kCheckIdleNs = 900'000'000;  // at each of the watch thread's turns
 constexpr long kFlushSleepNs = 1'000'000;
 constexpr int kFlushSpins = 100;
 
@@ -79,11 +81,12 @@ MultiRail::MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<
       failover_receiver_(
           context_, [this](int peer, int pair, int channel) { return open_recv_port(route_to(peer, pair, channel)); }),
       departures_(context_, std::move(options.departures)),
-      background_([this] { return progress_in_background(); }, departures_.get()) {
+      background_([this] { return progress_in_background(); }, [this] { read_in_background(); }, departures_.get()) {
   rails_.resize(static_cast<size_t>(context_.backend->rails()));
   context_.patience = options.patience;
   context_.like_plain_tcp = options.like_plain_tcp;
   context_.reconnects = failover_enabled_ && departures_.get() != nullptr && context_.backend->can_reconnect();
+  context_.awaits_delivery = !context_.backend->outlives_process() && !context_.paced();
   context_.threaded =
       options.threads > 0 && rails_.size() > 1 && context_.backend->has_independent_connections() && !context_.paced();
 }
@@ -160,6 +163,7 @@ Result<RailRecvPort*> MultiRail::open_recv_port(Result<Route> route) {
   if (port == nullptr) {
     port = std::make_unique<RailRecvPort>(context_, std::move(*route), background_, fails_over_to(peer));
     rails_[static_cast<size_t>(port->route().rail)].receivers.ports.push_back(port.get());
+    ++recv_port_count_;
     if (fails_over_to(peer)) {
       failover_receiver_.add_peer(peer, rails_to(peer));
       failover_receiver_.add(port.get());
@@ -238,7 +242,20 @@ void MultiRail::record_state(RailSendPort& port) {
   record(port.status(), port.peer());
 }
 
+// A rank that has left has closed its connections, and the hub may no longer be there to say so.
+void MultiRail::check_idle_connections(uint64_t now) {
+  check_idle_at_ns_ = now + kCheckIdleNs;
+  std::set<int> peers;
+  for (const auto& [key, port] : send_ports_) {
+    if (departures_.has_left(port->peer())) continue;
+    port->check_idle(now);
+    if (port->lost()) departures_.get()->probe(port->peer());
+    if (peers.insert(port->peer()).second) failover_.check_idle_spares(port->peer(), now);
+  }
+}
+
 void MultiRail::check_connections(uint64_t now) {
+  if (context_.reconnects && now >= check_idle_at_ns_) check_idle_connections(now);
   for (Rail& rail : rails_) {
     for (RailSendPort* port : rail.senders.ports) {
       port->sample_if_due(now);
@@ -337,8 +354,19 @@ void MultiRail::acknowledge() {
   for (const auto& [key, port] : recv_ports_) port->acknowledge();
 }
 
-// Receives nothing. Two ranks that leave together wait here for each other's acknowledgements. A rank that has sent
-// nothing does not get here, and leaves its last acknowledgement to the kernel's timer.
+// A peer that has lost acknowledgements resends what this rank has already. Unless that is discarded, the peer's later
+// messages and its registered buffers wait for this rank's next call. A port keeps its failure for that call.
+void MultiRail::read_in_background() {
+  // This thread cannot wait for itself to read the hello of an earlier connection (NetBackend::flush_arrivals).
+  const uint64_t arrivals = context_.backend->arrivals();
+  if (std::exchange(arrivals_seen_, arrivals) != arrivals || !status_.ok()) return;
+  record(failover_receiver_.progress(context_.now()), -1);
+  failover_receiver_.flush_receipts();
+  if (!context_.reconnects) return;
+  for (const auto& [key, port] : recv_ports_) port->read_unattended();
+}
+
+// Receives nothing. Two ranks that leave together wait here for each other's acknowledgements.
 BackgroundProgress::Work MultiRail::progress_in_background() {
   using Work = BackgroundProgress::Work;
   const bool was_ok = status_.ok();
@@ -377,11 +405,11 @@ bool MultiRail::unsettled() const {
 }
 
 int MultiRail::empty_polls() const {
-  return std::clamp(kEmptyReads / static_cast<int>(std::max<size_t>(recv_ports_.size(), 1)), 1, kMaxEmptyPolls);
+  return std::clamp(kEmptyReads / static_cast<int>(std::max<size_t>(recv_port_count_, 1)), 1, kMaxEmptyPolls);
 }
 
 long MultiRail::idle_sleep_ns(uint64_t waited_ns) const {
-  const uint64_t wanted = std::min(waited_ns / 2, kIdleSleepPerPortNs * recv_ports_.size());
+  const uint64_t wanted = std::min(waited_ns / 2, kIdleSleepPerPortNs * recv_port_count_);
   return static_cast<long>(std::clamp(wanted, kMinIdleSleepNs, kMaxIdleSleepNs));
 }
 
@@ -437,7 +465,7 @@ Status MultiRail::lend() {
       return status;
     context_.memory.release_ended();
   }
-  if (background_loop_ != nullptr && unsettled()) background_.lend(*background_loop_);
+  if (background_loop_ != nullptr && (failover_enabled_ || unsettled())) background_.lend(*background_loop_);
   return status;
 }
 
@@ -456,12 +484,13 @@ bool MultiRail::pending() {
   return false;
 }
 
-bool MultiRail::holds_up_call(const RailSendPort& port) const {
+bool MultiRail::holds_up_call(RailSendPort& port) const {
+  if (context_.awaits_delivery && port.awaits_delivery() && !departures_.has_left(port.peer())) return true;
   return pending(port) && (port.window().never_handed_over() || port.window().has_borrowed());
 }
 
 bool MultiRail::holds_up_call() {
-  return pending() &&
+  return (pending() || context_.awaits_delivery) &&
          std::ranges::any_of(send_ports_, [this](const auto& each) { return holds_up_call(*each.second); });
 }
 

@@ -6,6 +6,7 @@
 #pragma once
 
 #include <algorithm>
+#include <atomic>
 #include <deque>
 #include <functional>
 #include <limits>
@@ -66,7 +67,7 @@ class MultiRail {
   Result<SendPort*> send_port(int peer, int rail, int channel, size_t longest_message = 0);
   Result<RecvPort*> recv_port(int peer, int rail, int channel);
   // True until a port is asked for.
-  bool empty() const { return send_ports_.empty() && recv_ports_.empty(); }
+  bool empty() const { return send_ports_.empty() && recv_port_count_ == 0; }
 
   // Lets NICs read and write this memory (SendPort::post_reference, RecvPort::post_buffer) for as long as this object
   // exists. Ranges must not overlap. HostRanges need no such call.
@@ -109,7 +110,8 @@ class MultiRail {
   // Whether a committed message has yet to be handed over.
   bool pending();
   // The same without those that only wait to be resent from a copy, which a call leaves to lend(). They may have
-  // arrived with only their acknowledgement lost, and a receiver that has all it needs reads no more.
+  // arrived with only their acknowledgement lost, and a receiver that has all it needs reads no more. Where the
+  // backend's buffers end with the process, as over RDMA, it includes every message that has not arrived.
   bool holds_up_call();
   // Adds the ranks that such messages are for.
   void list_pending(std::vector<int>& ranks);
@@ -134,11 +136,12 @@ class MultiRail {
   Result<Route> route_to(int peer, int pair, int channel) const;
   Result<RailRecvPort*> open_recv_port(Result<Route> route);
   bool pending(const RailSendPort& port) const;
-  bool holds_up_call(const RailSendPort& port) const;
+  bool holds_up_call(RailSendPort& port) const;
   bool unsettled() const;
   void record(const Status& status, int peer);
   void record_state(RailSendPort& port);
   void check_connections(uint64_t now);
+  void check_idle_connections(uint64_t now);
   Status check_reachable(const RailSendPort& port, uint64_t now) const;
   void move_in_parallel();
   void send_all(bool also_deferred);
@@ -147,6 +150,7 @@ class MultiRail {
   void acknowledge();
   void mark_undelivered_if_raised(const Urgency& urgency);
   BackgroundProgress::Work progress_in_background();
+  void read_in_background();
   bool delivering(const RailSendPort& port) const;
 
   RailContext context_;  // first, so that the backend outlives the connections
@@ -168,7 +172,10 @@ class MultiRail {
   FailoverReceiver failover_receiver_;
   RailDepartures departures_;
   uint64_t receive_ahead_at_ns_ = 0;
-  bool received_ahead_ = false;  // since the last wait()
+  uint64_t check_idle_at_ns_ = 0;
+  uint64_t arrivals_seen_ = 0;              // by read_in_background()
+  std::atomic<size_t> recv_port_count_{0};  // the background thread may open a port
+  bool received_ahead_ = false;             // since the last wait()
   WaitSet waits_;
   Status status_;
   BackgroundProgress background_;  // last, so that it stops first

@@ -24,6 +24,7 @@ RailRecvPort::RailRecvPort(const RailContext& context, Route route, BackgroundPr
 }
 
 const Message* RailRecvPort::peek() {
+  owner_.reclaim();
   deferred_ = context_.threaded && buffer_.empty() && message_.bytes >= context_.smallest_deferred() && open();
   if (buffer_.empty() && !deferred_ && !throttle_.queued()) {
     buffer_.set_reading_ahead(context_.paced());
@@ -82,6 +83,7 @@ void RailRecvPort::shut_down() {
 }
 
 RequestSignature RailRecvPort::peer_signature() {
+  owner_.reclaim();
   const MessageHeader& header = buffer_.front()->header();
   RequestSignature signature = header.signature;
   signature.request = (header.signature_hash - base_hash(signature)) * kRequestFactorInverse;
@@ -89,9 +91,14 @@ RequestSignature RailRecvPort::peer_signature() {
 }
 
 Status RailRecvPort::progress() {
+  owner_.reclaim();
+  advance();
+  return status();
+}
+
+void RailRecvPort::advance() {
   receive_some();
   if (context_.reconnects && connected()) follow_reconnections();
-  return status();
 }
 
 // What the sender counts as delivered has arrived before the successor did, so an empty read after that is the end.
@@ -124,7 +131,6 @@ std::unique_ptr<RecvConnection> RailRecvPort::accept() {
 
 // True if the connection has nothing more to give for now, although there is room.
 bool RailRecvPort::receive_some() {
-  owner_.reclaim();
   buffer_.fill_ring();
   if (!connected()) {
     connection_ = accept();

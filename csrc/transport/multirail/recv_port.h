@@ -20,10 +20,18 @@ class RailRecvPort final : public RecvPort {
 
   const Message* peek() override;
   Status fetch(void* dst, size_t offset, size_t bytes) override;
-  void release() override { buffer_.pop(); }
+  void release() override {
+    owner_.reclaim();
+    buffer_.pop();
+  }
   void post_buffer(void* data, size_t bytes) override;
   RequestSignature peer_signature() override;
   Status progress() override;
+
+  // For the background thread: reads what has come, unless that could write to a buffer of the user's.
+  void read_unattended() {
+    if (buffer_.posted() == buffer_.released()) advance();
+  }
 
   const Route& route() const { return route_; }
   const Status& status() const { return buffer_.status().ok() ? status_ : buffer_.status(); }
@@ -58,6 +66,7 @@ class RailRecvPort final : public RecvPort {
 
  private:
   std::unique_ptr<RecvConnection> accept();
+  void advance();
   bool receive_some();
   void follow_reconnections();
   void offer_buffers();

@@ -273,6 +273,14 @@ void RailSendPort::sample(uint64_t now) {
   detach_if_requested();
 }
 
+bool RailSendPort::awaits_delivery() {
+  const auto is_undelivered = [this] {
+    return failover_ ? window_.acknowledged() != posted() : meter().acknowledged() != meter().handed();
+  };
+  if (is_undelivered()) sample(context_.now());
+  return is_delivery_awaited_ = status_.ok() && is_undelivered();
+}
+
 bool RailSendPort::in_flight() const {
   return sender_.open() && (window_.undelivered_bytes() > 0 || window_.sendable());
 }
@@ -328,6 +336,13 @@ void RailSendPort::check_connection(uint64_t now, bool heard_elsewhere) {
   if (lost()) sender_.reconnect(now);
 }
 
+void RailSendPort::check_idle(uint64_t now) {
+  const Status checked = status_.ok() ? sender_.check_idle(now) : Status();
+  if (checked.ok()) return;
+  lose(checked, /*fatal=*/false);
+  if (!unsettled()) idle_at_ = posted();
+}
+
 void RailSendPort::lose(const Status& reason, bool fatal) {
   lost_ = reason;
   if (fatal) status_ = reason;
@@ -348,7 +363,7 @@ void RailSendPort::add_waits(WaitSet& waits) const {
     waits.until(turn_.recheck_ns());
   } else if (sender_.open() && !sendable && window_.full()) {
     waits.until(retry_at_ns_);
-  } else if (window_.has_registered()) {  // the caller waits for the acknowledgement
+  } else if (window_.has_registered() || is_delivery_awaited_) {  // the caller waits for the acknowledgement
     waits.until(sample_at_ns_);
     if (sender_.open()) sender_.connection().wait_for_delivery(waits);
   }

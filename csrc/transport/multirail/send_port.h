@@ -68,11 +68,16 @@ class RailSendPort final : public SendPort {
   }
   // Closes a connection that has broken or is silent, and begins to replace it.
   void check_connection(uint64_t now, bool heard_elsewhere);
+  // The same for a connection that has ended with nothing undelivered (RailSender::check_idle).
+  void check_idle(uint64_t now);
   // For how long, as of the last check, messages have waited for the network and none has been acknowledged.
   uint64_t waiting_ns(uint64_t now) const { return waiting_since_ns_ == 0 ? 0 : now - waiting_since_ns_; }
   const RailSender& sender() const { return sender_; }
   // Whether a message has yet to be handed over to the backend, on any rail.
   bool pending() const { return window_.handed_over() != posted(); }
+  // Under RailContext::awaits_delivery: whether a message has yet to arrive. It asks the backend, and add_waits() then
+  // adds the delivery.
+  bool awaits_delivery();
   // Whether a message waits for the rail, rather than for the receiver.
   bool waits_for_rail(uint64_t now) const;
   // Whether advance() has work, now or later.
@@ -94,6 +99,8 @@ class RailSendPort final : public SendPort {
   FlowCounters& flow() { return sender_.meter().flow(); }
   // The connection broke, and no other has opened yet.
   bool lost() const { return !lost_.ok(); }
+  // The same, unless it ended while idle and nothing has waited for it since. That says nothing about its rail.
+  bool lost_in_use() const { return lost() && posted() != idle_at_; }
   // Nothing else can carry its messages: the port fails.
   void give_up() { fail(lost_); }
   void fail(const Status& why) {
@@ -142,6 +149,8 @@ class RailSendPort final : public SendPort {
   float load_ = 1;
   Status status_;
   Status lost_;
+  uint64_t idle_at_ = UINT64_MAX;  // posted() when a connection last ended while idle
+  bool is_delivery_awaited_ = false;
   uint64_t retry_at_ns_ = 0;  // while the window is full: when to sample again
   uint64_t sample_at_ns_ = 0;
   uint64_t waiting_since_ns_ = 0;  // for the message `awaited_` to be acknowledged; 0: none waits

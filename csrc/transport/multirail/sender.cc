@@ -33,6 +33,7 @@ Status RailSender::establish() {
     const uint64_t now = context_.now();
     if (now < establish_at_ns_) return {};
     establish_at_ns_ = now + kEstablishAgainNs;
+    opened_at_ns_ = now;
   }
   const Result<bool> done = connection_->establish();
   open_ = done.ok() && *done;
@@ -69,6 +70,14 @@ Status RailSender::check(uint64_t now, bool heard_elsewhere, double patience) {
                         (context_.reconnects ? "" : " (THESEUS_HEARTBEAT_TIMEOUT)"));
 }
 
+Status RailSender::check_idle(uint64_t now) {
+  if (!open_ || shut_down_ || !owes_count()) return {};
+  if (connection_->has_ended()) return Status::remote("lost the connection to " + route_.describe());
+  // A proxy that has kept a connection for so long has passed its hello on.
+  if (static_cast<double>(now - opened_at_ns_) > settings::heartbeat_timeout() * 1e9) counted_ = route_.delivered;
+  return {};
+}
+
 void RailSender::note_delivery(uint64_t now) {
   if (std::exchange(acknowledged_, meter_.acknowledged()) == meter_.acknowledged()) return;
   heard_at_ns_ = now;
@@ -95,6 +104,7 @@ void RailSender::close(const Status& why) {
 void RailSender::reconnect(uint64_t now) {
   if (connection_ != nullptr || !context_.reconnects || shut_down_ || now < reconnect_at_ns_) return;
   ++route_.generation;
+  route_.delivered = meter_.acknowledged();
   connection_ = context_.backend->connect(route_, buffer_bytes_, settings::heartbeat_timeout());
 }
 

@@ -36,12 +36,17 @@ class RailSender {
   // Only while open().
   SendConnection& connection() const { return *connection_; }
 
-  // After an error of these three, the caller closes the connection.
+  // After an error of these four, the caller closes the connection.
   Status establish();
   Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit);
   // An error if the connection has broken with bytes undelivered, or if the peer's host has ignored them for too long.
   // A connection is kept for `patience` seconds and, if it cannot be replaced, while the peer is heard on another rail.
   Status check(uint64_t now, bool heard_elsewhere, double patience = 0);
+  // An error if the connection has ended while owes_count(), even with nothing undelivered. Costs a system call.
+  Status check_idle(uint64_t now);
+  // Whether the receiver may not know how much was delivered. Only the next connection tells it (Route::delivered), so
+  // one that ends must then be replaced even if there is nothing to send.
+  bool owes_count() const { return meter_.handed() > counted_; }
 
   void close(const Status& why);
   // Begins to connect if the connection is closed, may be replaced, and its backoff has passed.
@@ -73,6 +78,8 @@ class RailSender {
   uint64_t heard_at_ns_ = 0;
   uint64_t acknowledged_ = 0;     // bytes, by then
   uint64_t silent_since_ns_ = 0;  // 0: the peer answers
+  uint64_t counted_ = 0;          // delivered bytes that the receiver knows of
+  uint64_t opened_at_ns_ = 0;     // of a connection that replaces another
   uint64_t check_at_ns_ = 0;
   uint64_t establish_at_ns_ = 0;
   uint64_t reconnect_at_ns_ = 0;

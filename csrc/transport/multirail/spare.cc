@@ -58,6 +58,11 @@ void SpareSender::progress(uint64_t now, bool heard_elsewhere, const OnReceipt& 
   if (const Status checked = sender_.check(now, heard_elsewhere); !checked.ok()) lose(checked);
 }
 
+void SpareSender::check_idle(uint64_t now) {
+  if (const Status checked = sender_.check_idle(now); !checked.ok()) lose(checked);
+  if (sender_.owes_count()) sender_.reconnect(now);
+}
+
 // True if the backend took all that it was offered.
 bool SpareSender::send_once() {
   const size_t limit = sender_.throttle().allowance();

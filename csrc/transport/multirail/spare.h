@@ -33,6 +33,8 @@ class SpareSender {
   bool alive() const { return sender_.connecting() || sender_.open(); }
   const RailSender& sender() const { return sender_; }
   void reconnect(uint64_t now) { sender_.reconnect(now); }
+  // Replaces a connection that has ended while RailSender::owes_count().
+  void check_idle(uint64_t now);
   // It is open, and has nothing to send.
   bool ready() const { return sender_.open() && !loaded_; }
   // A receipt can come before the backend's acknowledgement, and only a later sample ends the backlog.

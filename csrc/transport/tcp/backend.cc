@@ -5,17 +5,21 @@
 
 #include "base/notice.h"
 #include "bootstrap/routing.h"
-#include "transport/tcp/recv_connection.h"
 #include "transport/tcp/send_connection.h"
 
 namespace theseus {
+namespace {
+
+constexpr unsigned kGenerationBits = 32;  // of Hello::tag; the low bits of Route::delivered follow
+
+}  // namespace
 
 TcpBackend::TcpBackend(ProcessServer& server, const CommId& communicator, int rank, std::vector<Nic> nics)
     : server_(server),
       communicator_(communicator),
       rank_(rank),
       nics_(std::move(nics)),
-      inbox_(std::make_shared<Inbox<Socket>>()) {}
+      inbox_(std::make_shared<Inbox<Incoming>>()) {}
 
 TcpBackend::~TcpBackend() { server_.unregister_handler(communicator_, Purpose::Data, rank_); }
 
@@ -28,7 +32,8 @@ Result<std::unique_ptr<NetBackend>> TcpBackend::open(const CommId& communicator,
       communicator, Purpose::Data, rank,
       [inbox = backend->inbox_, ranks, rails = backend->rails()](const Hello& hello, Socket socket) {
         if (hello.source < 0 || hello.source >= ranks || hello.rail < 0 || hello.rail >= rails) return;
-        inbox->put(hello, std::move(socket), hello.tag);
+        inbox->put(hello, {std::move(socket), static_cast<uint32_t>(hello.tag >> kGenerationBits)},
+                   static_cast<uint32_t>(hello.tag));
       });
   return std::unique_ptr<NetBackend>(std::move(backend));
 }
@@ -82,7 +87,7 @@ std::unique_ptr<SendConnection> TcpBackend::connect(const Route& route, size_t b
                     .destination = route.peer,
                     .rail = route.peer_rail,
                     .channel = route.channel,
-                    .tag = route.generation};
+                    .tag = route.delivered << kGenerationBits | route.generation};
   return std::make_unique<TcpSendConnection>(
       route,
       TcpConnector(route, local, remote.on_link_of(local), hello, timeout_seconds, static_cast<int>(buffer_bytes)),
@@ -94,10 +99,16 @@ uint64_t TcpBackend::arrivals() const { return inbox_->arrivals(); }
 std::unique_ptr<RecvConnection> TcpBackend::accept(int peer, int rail, int channel, size_t buffer_bytes) {
   // An earlier generation that has delivered anything has reached this host, but its hello may be unread.
   if (inbox_->holds_reconnection(peer, rail, channel)) flush_arrivals();
-  Socket socket = inbox_->take(peer, rail, channel);
+  auto [socket, delivered] = inbox_->take(peer, rail, channel);
   if (!socket.valid()) return nullptr;
   socket.set_data_options(static_cast<int>(buffer_bytes));
-  return std::make_unique<TcpRecvConnection>(std::move(socket));
+  std::shared_ptr<ReadPosition>& read = newest_[{peer, rail, channel}];
+  if (read == nullptr) read = std::make_shared<ReadPosition>(ReadPosition{.is_final = true});
+  predecessors_.push_back({peer, rail, read, delivered});
+  std::erase_if(predecessors_,
+                [](const Predecessor& each) { return each.read->is_final && each.missing_bytes() <= 0; });
+  read = std::make_shared<ReadPosition>(ReadPosition{.bytes = delivered});
+  return std::make_unique<TcpRecvConnection>(std::move(socket), read);
 }
 
 void TcpBackend::wait_for_arrival(WaitSet& waits) { waits.readable(inbox_->event()); }
@@ -106,6 +117,16 @@ void TcpBackend::reset_arrival_event() { inbox_->reset_event(); }
 
 void TcpBackend::flush_arrivals() { server_.flush_arrivals(); }
 
-Status TcpBackend::status() const { return inbox_->status(); }
+Status TcpBackend::status() const {
+  for (const Predecessor& each : predecessors_) {
+    if (!each.read->is_final || each.missing_bytes() <= 0) continue;
+    return Status::remote("a connection from rank " + std::to_string(each.peer) + " to rank " + std::to_string(rank_) +
+                          " on rail " + std::to_string(each.rail) + " broke and lost " +
+                          std::to_string(each.missing_bytes()) +
+                          " bytes that TCP had acknowledged: look for a proxy that terminates connections, such as "
+                          "that of a service mesh, and let the job's traffic bypass it");
+  }
+  return inbox_->status();
+}
 
 }  // namespace theseus

@@ -14,8 +14,11 @@ constexpr size_t kStagingBytes = 8 << 10;
 
 }  // namespace
 
-TcpRecvConnection::TcpRecvConnection(Socket socket)
-    : socket_(std::move(socket)), acknowledgements_(socket_.fd()), staging_(kStagingBytes) {
+TcpRecvConnection::TcpRecvConnection(Socket socket, std::shared_ptr<ReadPosition> position)
+    : socket_(std::move(socket)),
+      position_(std::move(position)),
+      acknowledgements_(socket_.fd()),
+      staging_(kStagingBytes) {
   traffic_class_.join(socket_.fd());
 }
 
@@ -50,6 +53,7 @@ Moved TcpRecvConnection::read(MessageSink& sink, size_t limit) {
     return {};
   }
   const auto bytes = static_cast<size_t>(got);
+  position_->bytes += static_cast<uint32_t>(bytes);
   const size_t in_place = std::min(bytes, direct);
   staged_to_ += bytes - in_place;
   if (in_place > 0) advance_payload(sink, in_place);

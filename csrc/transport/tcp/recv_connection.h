@@ -4,6 +4,7 @@
 // and small messages whole.
 #pragma once
 
+#include <memory>
 #include <optional>
 #include <vector>
 
@@ -14,9 +15,16 @@
 
 namespace theseus {
 
+// How far a connection has been read, counted like Route::delivered but modulo 2^32.
+struct ReadPosition {
+  uint32_t bytes = 0;
+  bool is_final = false;
+};
+
 class TcpRecvConnection final : public RecvConnection {
  public:
-  explicit TcpRecvConnection(Socket socket);
+  TcpRecvConnection(Socket socket, std::shared_ptr<ReadPosition> position);
+  ~TcpRecvConnection() override { position_->is_final = true; }
 
   Moved receive(MessageSink& sink, size_t limit) override;
   bool inside_message() const override { return missing_ > 0; }
@@ -36,6 +44,7 @@ class TcpRecvConnection final : public RecvConnection {
   void write_receipt();
 
   Socket socket_;
+  const std::shared_ptr<ReadPosition> position_;
   TrafficClass traffic_class_;
   Acknowledgements acknowledgements_;
   bool sink_full_ = false;  // at the last receive()

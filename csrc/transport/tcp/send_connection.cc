@@ -208,6 +208,11 @@ Status TcpSendConnection::status() {
   return failure(error == 0 ? ECONNRESET : error);
 }
 
+bool TcpSendConnection::has_ended() {
+  pollfd entry{socket_.fd(), POLLRDHUP, 0};
+  return poll(&entry, 1, 0) > 0 && (entry.revents & (POLLRDHUP | POLLHUP)) != 0;
+}
+
 double TcpSendConnection::silent_seconds() {
   tcp_info info{};
   if (!read_tcp_info(socket_.fd(), &info, offsetof(tcp_info, tcpi_pmtu))) return 0;

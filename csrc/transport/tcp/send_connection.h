@@ -31,6 +31,7 @@ class TcpSendConnection final : public SendConnection {
   std::optional<uint64_t> undelivered_bytes() override;
   bool stalled_by_receiver() override;
   Status status() override;
+  bool has_ended() override;
   double silent_seconds() override;
   double delivery_rate() override;
 

@@ -92,7 +92,7 @@ TEST_F(AcknowledgementsTest, DataThatLiesUnreadIsAcknowledged) {
     Payload begin_message(const MessageHeader& /*header*/) override { return {}; }
     void end_message() override {}
   } sink;
-  TcpRecvConnection connection{Socket(std::move(receiver))};
+  TcpRecvConnection connection{Socket(std::move(receiver)), std::make_shared<ReadPosition>()};
   const std::vector<char> bytes(1 << 20);
   while (send(sender.get(), bytes.data(), bytes.size(), MSG_DONTWAIT) > 0) {
   }

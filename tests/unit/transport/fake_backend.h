@@ -135,6 +135,7 @@ class FakeNetwork {
   uint64_t connections() const { return connections_; }
 
   uint64_t tick_ns = kTickNs;
+  bool shows_idle_ends = false;
   bool late_acknowledgements = false;  // by a tick, so that a fault may lose them
   int detaches = 0;
   int registrations = 0;
@@ -224,6 +225,7 @@ class FakeSendConnection final : public SendConnection {
     if (!link_->broken && !link_->receiver_gone) return {};
     return Status::remote("connection reset on the way to " + route_.describe());
   }
+  bool has_ended() override { return network_.shows_idle_ends && !status().ok(); }
   double silent_seconds() override {
     return network_.passes(*link_) ? 0 : static_cast<double>(FakeNetwork::now() - link_->delivered_at_ns) / 1e9;
   }
@@ -300,6 +302,7 @@ class FakeBackend final : public NetBackend {
   Result<RailAddress> listen(int /*rail*/) override { return address_; }
   Result<std::string> describe_path(const Route& route) const override { return address_ + " - " + route.address; }
   bool can_reconnect() const override { return true; }
+  bool outlives_process() const override { return true; }
   bool registers_memory() const override { return true; }
   Result<std::unique_ptr<MemoryRegion>> register_memory(const MemoryRange& /*range*/) override {
     ++network_.registrations;

@@ -47,6 +47,7 @@ class Simulation {
                shifted(rails_, static_cast<int>(seed % 3))) {
     network().tick_ns = 2 * kMillisecondNs;
     network().late_acknowledgements = true;
+    network().shows_idle_ends = seed % 5 == 0;
     heal();
     // The ports are made under the first faults.
     if (draw(3) == 0) change_rails(draw_rail());

@@ -28,6 +28,30 @@ class TcpReconnection : public ::testing::TestWithParam<int> {
   void reset_all() const {
     for (int rail = 0; rail < GetParam(); ++rail) world.break_connections(rail);
   }
+  RailSendPort& port() { return static_cast<RailSendPort&>(**sender().send_port(1, 0, 0)); }
+  // The sender makes no call after this.
+  void send_one_more_unread() {
+    stream.total = 1;
+    stream.full_size = true;
+    run_until([&] { return stream.done() && !port().unsettled(); });
+    stream.total = 2;
+    run_until([&] { return stream.sent == 2 && !port().unsettled(); }, false);
+    ASSERT_TRUE(sender().lend().ok());
+  }
+  // As a proxy does that has acknowledged bytes, and then closes or resets its connections.
+  void lose_unread_bytes(int rail, bool resets) const {
+    world.for_each_end(rail, false, [resets](int fd) {
+      while (syscall(SYS_recvfrom, fd, nullptr, 1 << 20, MSG_TRUNC, nullptr, nullptr) > 0) continue;
+      const sockaddr reset{.sa_family = AF_UNSPEC, .sa_data = {}};
+      return (resets ? syscall(SYS_connect, fd, &reset, sizeof reset) : syscall(SYS_shutdown, fd, SHUT_WR)) == 0;
+    });
+  }
+  void expect_the_loss_to_be_named() {
+    const Status failure = testing::await_failure(receiver(), **receiver().recv_port(0, 0, 0));
+    EXPECT_EQ(failure.code(), Code::RemoteError);
+    EXPECT_NE(failure.message().find("bytes that TCP had acknowledged: look for a proxy"), std::string::npos)
+        << failure.message();
+  }
   template <class Done>
   void run_until(const Done& done, bool receiving = true) {
     stream.reading = receiving;
@@ -89,6 +113,64 @@ TEST_P(TcpReconnection, ReplacesConnectionsThatAFirewallHasForgotten) {
   stream.total = 100;
   run_until([&] { return stream.done(); });
 }
+
+TEST_P(TcpReconnection, BytesThatAProxyLosesInAResetFailTheReceiver) {
+  send_one_more_unread();
+  for (int rail = 0; rail < GetParam(); ++rail) lose_unread_bytes(rail, /*resets=*/true);
+  expect_the_loss_to_be_named();
+}
+
+TEST_P(TcpReconnection, BytesThatAProxyLosesInACloseFailTheReceiver) {
+  send_one_more_unread();
+  for (int rail = 0; rail < GetParam(); ++rail) lose_unread_bytes(rail, /*resets=*/false);
+  expect_the_loss_to_be_named();
+}
+
+TEST_P(TcpReconnection, AnIdleConnectionThatEndsWithoutALossIsReplacedAndBlamesNoRail) {
+  stream.total = 10;
+  run_until([&] { return stream.done() && !port().unsettled(); });
+  const uint64_t suspect = port().flow().suspect;
+  lose_unread_bytes(0, /*resets=*/true);
+  run_until([&] { return port().route().generation > 0 && !port().lost(); });
+  EXPECT_EQ(port().flow().suspect, suspect);
+  stream.total = 20;
+  run_until([&] { return stream.done(); });
+}
+
+using TcpFailoverBehindAProxy = TcpReconnection;
+
+TEST_P(TcpFailoverBehindAProxy, BytesThatASpareConnectionLosesFailTheReceiver) {
+  stream.total = 1;
+  run_until([&] { return stream.done() && !port().unsettled(); });
+  run_until([&] { return world.for_each_end(1, false, [](int) { return true; }) > 0; });
+  world.forget_connections(0);
+  stream.total = 2;
+  run_until([&] { return stream.sent == 2 && port().window().acknowledged() == 2; }, false);
+  ASSERT_TRUE(sender().lend().ok());
+  lose_unread_bytes(1, /*resets=*/true);
+  expect_the_loss_to_be_named();
+}
+
+INSTANTIATE_TEST_SUITE_P(Rails, TcpFailoverBehindAProxy, ::testing::Values(2));
+
+using TcpLostAcknowledgements = TcpReconnection;
+
+// More is resent than a connection holds that its receiver has not accepted.
+TEST_P(TcpLostAcknowledgements, AReceiverThatMakesNoCallDiscardsWhatIsResent) {
+  stream.full_size = true;
+  stream.total = 2000;
+  run_until([&] { return stream.done() && !port().unsettled(); });
+  world.forget_connections(0, /*sending=*/true);
+  stream.total += 10;
+  run_until([&] { return stream.done(); });
+  ASSERT_TRUE(receiver().lend().ok());
+  reset_all();
+  ++stream.total;
+  run_until([&] { return port().window().acknowledged() == stream.total; }, false);
+  run_until([&] { return stream.done(); });
+}
+
+INSTANTIATE_TEST_SUITE_P(Rails, TcpLostAcknowledgements, ::testing::Values(1));
 
 // With retries at most a second apart, Linux drops a closed socket at its fourth window probe, after 2.4 s.
 TEST(TcpDeparture, AReceiverWithoutRoomGetsWhatTheKernelHadTaken) {

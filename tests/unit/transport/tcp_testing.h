@@ -68,9 +68,9 @@ class TcpWorld {
       return syscall(SYS_connect, fd, &reset, sizeof reset) == 0;
     });
   }
-  // As a firewall that forgets them: the receiving ends of the rail's present connections drop every packet.
-  int forget_connections(int rail) const {
-    return for_each_end(rail, false, [](int fd) {
+  // As a firewall that forgets them: one end of each of the rail's present connections drops every packet.
+  int forget_connections(int rail, bool sending = false) const {
+    return for_each_end(rail, sending, [](int fd) {
       sock_filter drop = BPF_STMT(BPF_RET | BPF_K, 0);
       const sock_fprog program{1, &drop};
       return syscall(SYS_setsockopt, fd, SOL_SOCKET, SO_ATTACH_FILTER, &program, sizeof program) == 0;
