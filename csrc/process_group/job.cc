@@ -14,10 +14,19 @@ size_t total_bytes(std::span<const Tensor> tensors) {
 }  // namespace
 
 Status Job::run(Communicator& communicator) {
+  read_values();
   if (first_.has_value()) THESEUS_TRY(communicator.submit(*first_));
   for (const Step& step : steps_) THESEUS_TRY(step(communicator));
   copy_results();
   return {};
+}
+
+void Job::read_values(const std::function<bool(const Extent&)>& is_pending) {
+  std::erase_if(reads_, [&](const Read& read) {
+    if (is_pending != nullptr && is_pending(read.extent)) return false;
+    read.source.read_into(read.target);
+    return true;
+  });
 }
 
 void Job::copy_results() const {
@@ -48,7 +57,7 @@ std::byte* Job::flattened(std::span<const Tensor> tensors) {
   if (memory == nullptr) return nullptr;
   std::byte* at = memory;
   for (const Tensor& tensor : tensors) {
-    Layout(tensor).read_into(at);
+    reads_.push_back({Layout(tensor), extent_of(tensor), at});
     at += bytes_of(tensor);
   }
   return memory;

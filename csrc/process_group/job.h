@@ -10,16 +10,19 @@ class Job {
  public:
   using Step = std::function<Status(Communicator&)>;
 
-  // Runs the steps in order until one fails, then the copies.
+  // Reads the values that read_values() has left, runs the steps in order until one fails, then writes the results.
   Status run(Communicator& communicator);
+  // Reads the values now, except those for which `is_pending` holds: an earlier call has yet to write them.
+  void read_values(const std::function<bool(const Extent&)>& is_pending = nullptr);
   // The copies alone, for a caller that has filled the memory itself.
   void copy_results() const;
 
   void add(Step step) { steps_.push_back(std::move(step)); }
   void add(const CollectiveCall& call);
 
-  // The functions below return contiguous memory that lives as long as the job. Values are read now; results are
-  // written when the job has run. Where an allocation fails they return null, and status() has the error.
+  // The functions below return contiguous memory that lives as long as the job. Values are in it once they have been
+  // read; results are written when the job has run. Where an allocation fails they return null, and status() has the
+  // error.
 
   std::byte* allocate(size_t bytes);
   // The value of `tensor`: its own memory where that is plain, else a copy.
@@ -38,6 +41,11 @@ class Job {
   const Status& status() const { return status_; }
 
  private:
+  struct Read {
+    Layout source;
+    Extent extent;
+    std::byte* target;
+  };
   struct Copy {
     Layout target;
     const std::byte* source;
@@ -48,6 +56,7 @@ class Job {
 
   std::optional<CollectiveCall> first_;  // most jobs are this alone, and so allocate nothing
   std::vector<Step> steps_;
+  std::vector<Read> reads_;
   std::vector<Copy> copies_;
   std::vector<std::unique_ptr<std::byte, Free>> memory_;
   Status status_;

@@ -12,6 +12,7 @@
 #include "process_group/collectives.h"
 #include "process_group/messenger.h"
 #include "process_group/monitored_barrier.h"
+#include "process_group/pending_writes.h"
 #include "ranks/priority/coflow.h"
 #include "runtime/impl.h"
 #include "runtime/progress_thread.h"
@@ -122,12 +123,7 @@ class ProcessGroup final : public Group {
     if (point_to_point) {
       post(call, message, request);
     } else if (collective) {
-      queued = queue_.submit(
-          [this, request, timeout = call.timeout] {
-            request->end(run(request->job(), timeout));
-            return Status();
-          },
-          kind);
+      queued = enqueue(call, request, kind);
       if (call.blocking) end_slack(queued);
     } else {
       end_batch(request);
@@ -235,7 +231,20 @@ class ProcessGroup final : public Group {
     return job.status();
   }
 
+  std::shared_ptr<theseus::Work> enqueue(const Call& call, const std::shared_ptr<Request>& request, uint64_t kind) {
+    request->job().read_values([this](const Extent& input) { return writes_.overlaps(input); });
+    return queue_.submit(
+        [this, request, timeout = call.timeout, writes = writes_.add(call.outputs)] {
+          const Status status = run(request->job(), timeout);
+          writes_.remove(writes);
+          request->end(status);
+          return Status();
+        },
+        kind);
+  }
+
   void post(const Call& call, std::byte* message, std::shared_ptr<Request> request) {
+    request->job().read_values();
     const bool sends = call.operation == Operation::Send;
     const Tensor& tensor = sends ? call.inputs[0] : call.outputs[0];
     messenger_.post(
@@ -335,6 +344,7 @@ class ProcessGroup final : public Group {
   const std::shared_ptr<Callbacks> callbacks_ = std::make_shared<Callbacks>();
   Messenger messenger_;
   MonitoredBarriers barriers_;
+  PendingWrites writes_;
   std::atomic<bool> warned_of_sends_{false};  // a group may settle twice: at exit, and when it is released
 
   std::mutex running_;          // held while a job runs; taken before `state_`

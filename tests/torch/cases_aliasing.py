@@ -66,6 +66,50 @@ def case_tied_weights_are_summed_once_as_on_gloo() -> None:
     assert results[0] == results[1] == [dist.get_world_size()] * 7
 
 
+def behind_a_late_rank(calls: Callable[[], list[Any]]) -> None:
+    """Rank 0 makes all its asynchronous calls before another rank begins the first."""
+    rank, size = dist.get_rank(), dist.get_world_size()
+    if rank > 0:
+        dist.recv(torch.zeros(1), 0)
+    works = calls()
+    for peer in range(1, size if rank == 0 else 0):
+        dist.send(torch.zeros(1), peer)
+    for work in works:
+        work.wait()
+
+
+def case_a_call_reads_what_earlier_calls_write() -> None:
+    size = dist.get_world_size()
+    consumers: list[Callable[[Tensor, list[Tensor]], Any]] = [
+        lambda made, out: dist.reduce_scatter(out[0], [made] * size, dist.ReduceOp.MAX, async_op=True),
+        lambda made, out: dist.all_to_all(out, [made] * size, async_op=True),
+        lambda made, out: dist.scatter(out[0], [made] * size if dist.get_rank() == 0 else None, 0, async_op=True),
+        lambda made, out: dist.all_gather(out, made.t(), async_op=True),
+        lambda made, out: dist.gather(made.t(), out if dist.get_rank() == 0 else None, 0, async_op=True),
+    ]
+    for number, consume in enumerate(consumers):
+        made, out = torch.ones(2, 2), [torch.full((2, 2), float(size)) for _ in range(size)]
+        behind_a_late_rank(lambda f=consume, a=made, b=out: [dist.all_reduce(a, async_op=True), f(a, b)])
+        assert out[0].eq(size).all(), f"call {number}: {out}"
+    strided = torch.ones(4, 4)[:, ::2]
+    behind_a_late_rank(lambda: [dist.all_reduce(strided, async_op=True) for _ in range(3)])
+    assert strided.eq(size**3).all(), strided
+
+
+def case_a_list_that_no_call_writes_may_be_reused_at_once() -> None:
+    size = dist.get_world_size()
+    inputs, out = [torch.ones(2) for _ in range(size)], torch.zeros(2)
+
+    def calls() -> list[Any]:
+        works = [dist.all_reduce(torch.ones(1), async_op=True), dist.reduce_scatter(out, inputs, async_op=True)]
+        for each in inputs:
+            each.zero_()
+        return works
+
+    behind_a_late_rank(calls)
+    assert out.eq(size).all(), out
+
+
 def case_all_reduce_coalesced() -> None:
     for reduction in (dist.ReduceOp.SUM, dist.ReduceOp.BXOR):
 

@@ -67,6 +67,13 @@ def case_sparse_gradients():
     torch.testing.assert_close(*on_both(job))
 
 
+def case_chained_sparse_sums():
+    tensor = torch.eye(2).to_sparse()
+    for work in [dist.all_reduce(tensor, async_op=True) for _ in range(8)]:
+        work.wait()
+    assert tensor.to_dense().equal(torch.eye(2) * dist.get_world_size() ** 8), tensor
+
+
 def case_sparse_tensors_that_differ_are_refused():
     with pytest.raises(RuntimeError, match="differs from this rank's"):
         dist.all_reduce(torch.eye(2 + dist.get_rank()).to_sparse())

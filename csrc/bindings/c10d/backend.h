@@ -49,6 +49,7 @@ class Backend final : public c10d::Backend {
   Handle allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) override {
     if (options.reduceOp.op_ != c10d::ReduceOp::SUM)
       refuse("all_reduce: sparse tensors can be reduced by ReduceOp.SUM only");
+    sparse_sums_.await_writers_of(tensors);
     const auto sum = std::make_shared<SparseSum>(tensors);
     pg::Call call = call_of(Operation::AllGatherVariable, options);
     call.deliver = [&sum = *sum](const pg::Gathered& gathered) { return sum.write(gathered); };
@@ -56,7 +57,9 @@ class Backend final : public c10d::Backend {
     const Tensors parts = sum->parts();
     const Views views = views_of(parts, "all_reduce");
     call.inputs = views;
-    return submit(std::move(call), {OpType::_ALLREDUCE_SPARSE, "sparse_all_reduce", true}, {}, tensors);
+    Handle work = submit(std::move(call), {OpType::_ALLREDUCE_SPARSE, "sparse_all_reduce", true}, {}, tensors);
+    sparse_sums_.add(work);
+    return work;
   }
 
   Handle allreduce_coalesced(Tensors& tensors, const c10d::AllreduceCoalescedOptions& options) override {
@@ -413,6 +416,7 @@ class Backend final : public c10d::Backend {
   std::atomic<size_t> aborts_{0};
   std::atomic<size_t> collectives_{0};
   std::atomic<size_t> transfers_{0};
+  RunningSparseSums sparse_sums_;
 };
 
 // If torch changed the signature of one, it would call its own default without a word.

@@ -82,4 +82,31 @@ class Work final : public c10d::Work {
   c10::intrusive_ptr<c10::ivalue::Future> future_;
 };
 
+// A sparse sum reads its tensors at the call, so it must first wait for an earlier one that writes them. Thread-safe.
+class RunningSparseSums {
+ public:
+  void add(const c10::intrusive_ptr<c10d::Work>& work) {
+    const std::lock_guard lock(mutex_);
+    std::erase_if(works_, [](const auto& each) { return each.expired(); });
+    works_.emplace_back(work);
+  }
+
+  void await_writers_of(const Tensors& tensors) {
+    std::unique_lock lock(mutex_);
+    const auto works = works_;
+    lock.unlock();
+    for (const auto& each : works) {
+      const c10::intrusive_ptr<c10d::Work> work = each.lock();
+      if (!work) continue;
+      const Tensors written = work->result();
+      if (std::ranges::find_first_of(written, tensors, &at::Tensor::is_same) != written.end() && !work->isCompleted())
+        work->wait();
+    }
+  }
+
+ private:
+  std::mutex mutex_;
+  std::vector<c10::weak_intrusive_ptr<c10d::Work>> works_;
+};
+
 }  // namespace theseus::c10d_adapter
