@@ -103,6 +103,11 @@ class Layout:
         """Returns values that are given by NIC id by host and rail, without those of unknown NICs."""
         return {self._places[nic]: value for nic, value in values.items() if nic in self._places}
 
+    def names_of(self, ids: Iterable[int]) -> dict[tuple[str, str], int]:
+        """Returns the known NICs among `ids` by their host and name."""
+        places = (self._places[each] for each in ids if each in self._places)
+        return {(self.hosts[place[0]], self.nic(place).name): self.nic(place).id for place in places}
+
     def slow_nics(
         self, marked: Mapping[Nic, float], named: Mapping[Nic, tuple[int, ...]], speeds: Mapping[Nic, float]
     ) -> list[dict[str, Any]]:

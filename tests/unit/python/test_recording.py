@@ -345,6 +345,19 @@ def test_a_nic_that_was_named_for_a_moment_is_not_restored_while_it_is_marked():
     assert story.run(40) == []
 
 
+def test_a_restarted_leader_keeps_the_fault_of_a_marked_nic_open():
+    story = Story()
+    story.slow(0.25)
+    story.run(2)
+    story.narrators = [Narrator()]
+    for line in story.lines:
+        story.narrators[0].hear(line)
+    story.found = replace(story.found, slow=[], ids={("b", "eth1"): 7})
+    assert ("restored", "node-b", "eth1") not in story.run(60)
+    story.found = replace(story.found, published={}, ids={}, healing=0)
+    assert story.run(10) == [("restored", "node-b", "eth1")]
+
+
 def test_a_new_log_does_not_restore_a_nic():
     story = Story()
     story.slow(0.25)

@@ -84,7 +84,9 @@ class HealingMonitor:
     def _findings(self) -> Findings:
         told, log = self._directive, self._publisher.published
         rate, log_id = told.rate or log.capacity, self._agent.log.log_id
-        return Findings(told.window > 0, told.slow, told.causes, rate, log.slow_nics, log.healing, log_id)
+        layout = None if self._leader is None else self._leader.layout
+        ids = {} if layout is None else layout.names_of(log.slow_nics)
+        return Findings(told.window > 0, told.slow, told.causes, rate, log.slow_nics, log.healing, log_id, ids)
 
     def tick(self) -> float:
         """Judges this host's flows, and on the leader all hosts' verdicts. Returns the seconds to the next tick."""

@@ -39,6 +39,7 @@ class Findings:
     published: Mapping[int, float] = field(default_factory=dict)  # the health of the slow NICs in the log, by id
     healing: int = 0  # the number of the map in the log
     log_id: int = 0
+    ids: Mapping[tuple[str, str], int] = field(default_factory=dict)  # of the published NICs, by host and name
     is_unjudged: bool = False  # traffic avoids the slow NICs in a way whose gain nothing measures
     relieved: Collection[int] = ()  # the same for single NICs, by their counters
     gained: Collection[int] = ()  # the NICs around which the net plugin or failover has a measured gain
@@ -153,6 +154,7 @@ class NetworkEvents:
             if told := self._told.get(key):
                 (told.id, told.log_id), told.gone_at = self._ids[key], math.inf
                 told.speed, told.is_avoidable = speed, nic.avoidable
+        self._recognise(found, names)
         events += self._of_unnamed(now, found, present, speeds, heals)
         for key, told in self._told.items():
             if key in present or told.id in found.published or key[0] not in speeds:
@@ -169,6 +171,12 @@ class NetworkEvents:
         is_named = bool(found.slow) or any(host in speeds for host, _ in self._told)
         events += self._of_causes(now, found, names, is_named)
         return events if is_named else events + self._of_paths(now, found, heals)
+
+    def _recognise(self, found: Findings, names: Mapping[str, str]) -> None:
+        """An agent that has restarted knows a slow NIC only by its name in the record."""
+        for (host, nic), its_id in found.ids.items():
+            if told := self._told.get((names.get(host, ""), nic)):
+                told.id, told.log_id = its_id, found.log_id
 
     def _of_slow_nic(self, now: float, key: tuple[str, str], nic: SlowNic, speed: float, outcome: str) -> list[Event]:
         told = self._told.get(key)
