@@ -15,6 +15,8 @@
 #include <optional>
 #include <vector>
 
+#include "base/os/memory_file.h"
+
 namespace theseus {
 namespace {
 
@@ -136,8 +138,11 @@ class Mapping {
 
 struct SharedLogWriter::Impl {
   Fd file;
-  Fd readable;
   Mapping mapping;
+  // Ranks read a copy in memory, because the file's file system may hang.
+  Fd copy;
+  Mapping copy_mapping;
+  Fd readable;                    // the copy
   std::vector<uint64_t> offsets;  // of each record, and of the end
 
   Head& head() const { return *mapping.head(); }
@@ -145,6 +150,7 @@ struct SharedLogWriter::Impl {
   Status lock_and_map(const std::string& path);
   Status adopt(const std::string& path, uint64_t log_id, uint64_t first);
   Status begin(const std::string& path, uint64_t log_id, uint64_t capacity, uint64_t first);
+  Status make_copy(const std::string& path);
 };
 
 Status SharedLogWriter::Impl::lock_and_map(const std::string& path) {
@@ -154,8 +160,6 @@ Status SharedLogWriter::Impl::lock_and_map(const std::string& path) {
     if (errno == EWOULDBLOCK) return Status::usage("another process writes the job log " + path);
     return Status::from_errno("cannot lock the job log " + path, errno);
   }
-  readable = Fd(::open(path.c_str(), O_RDONLY | O_CLOEXEC | O_NOFOLLOW));
-  if (!readable) return descriptor_error("cannot open the job log " + path, errno);
   struct stat status{};
   if (fstat(file.get(), &status) != 0) return Status::from_errno("cannot look at the job log " + path, errno);
   if (static_cast<uint64_t>(status.st_size) < kHeadBytes) {
@@ -205,6 +209,20 @@ Status SharedLogWriter::Impl::adopt(const std::string& path, uint64_t log_id, ui
   return {};
 }
 
+Status SharedLogWriter::Impl::make_copy(const std::string& path) {
+  const std::string what = "the ranks' copy of the job log " + path;
+  Result<Fd> made = create_unnamed_file("theseus-log", what);
+  if (!made.ok()) return made.status();
+  copy = std::move(*made);
+  std::string bytes(offsets.back(), '\0');
+  int error = read_at(file.get(), bytes.data(), bytes.size(), 0);
+  if (error == 0) error = write_at(copy.get(), bytes.data(), bytes.size(), 0);
+  if (error == 0) error = copy_mapping.map(copy.get());
+  if (error != 0) return Status::from_errno("cannot make " + what, error);
+  readable = Fd(::open(("/proc/self/fd/" + std::to_string(copy.get())).c_str(), O_RDONLY | O_CLOEXEC));
+  return readable ? Status() : descriptor_error("cannot open " + what, errno);
+}
+
 SharedLogWriter::SharedLogWriter(std::unique_ptr<Impl> impl) : impl_(std::move(impl)) {}
 SharedLogWriter::~SharedLogWriter() = default;
 
@@ -214,6 +232,7 @@ Result<std::unique_ptr<SharedLogWriter>> SharedLogWriter::open(const std::string
   THESEUS_TRY(impl->lock_and_map(path));
   const bool fresh = impl->head().magic.load(std::memory_order_acquire) == 0;
   THESEUS_TRY(fresh ? impl->begin(path, log_id, capacity_bytes, first) : impl->adopt(path, log_id, first));
+  THESEUS_TRY(impl->make_copy(path));
   return std::unique_ptr<SharedLogWriter>(new SharedLogWriter(std::move(impl)));
 }
 
@@ -221,8 +240,12 @@ uint64_t SharedLogWriter::log_id() const { return impl_->head().log_id; }
 uint64_t SharedLogWriter::first() const { return impl_->head().first; }
 uint64_t SharedLogWriter::count() const { return first() + impl_->offsets.size() - 1; }
 bool SharedLogWriter::frozen() const { return impl_->head().frozen.load(std::memory_order_acquire) != 0; }
-void SharedLogWriter::freeze() { impl_->head().frozen.store(1, std::memory_order_release); }
 int SharedLogWriter::fd() const { return impl_->readable.get(); }
+
+void SharedLogWriter::freeze() {
+  for (Head* head : {impl_->mapping.head(), impl_->copy_mapping.head()})
+    head->frozen.store(1, std::memory_order_release);
+}
 
 Status SharedLogWriter::append(uint64_t index, std::string_view bytes) {
   if (frozen()) return Status::usage("the job log is frozen: its agents' logs have forked");
@@ -248,11 +271,14 @@ Status SharedLogWriter::append(uint64_t index, std::string_view bytes) {
   std::string record(size, '\0');
   std::memcpy(record.data(), &head, sizeof head);
   if (!bytes.empty()) std::memcpy(record.data() + sizeof head, bytes.data(), bytes.size());
-  if (const int error = write_at(log.file.get(), record.data(), record.size(), offset); error != 0) {
-    return Status::from_errno("cannot write to the job log", error);
+  for (const int fd : {log.file.get(), log.copy.get()}) {
+    if (const int error = write_at(fd, record.data(), record.size(), offset); error != 0) {
+      return Status::from_errno("cannot write to the job log", error);
+    }
   }
   log.offsets.push_back(offset + size);
-  log.head().count.store(count(), std::memory_order_release);
+  for (Head* each : {log.mapping.head(), log.copy_mapping.head()})
+    each->count.store(count(), std::memory_order_release);
   return {};
 }
 

@@ -42,7 +42,7 @@ class SharedLogWriter {
   Status append(uint64_t index, std::string_view bytes);
   // Refuses all further records: the writer knows that the logs have diverged.
   void freeze();
-  // A read-only descriptor of the file, for passing to readers. Not the writer's own, whose lock would live on in them.
+  // A read-only descriptor of a copy in memory, for passing to readers. It grows only while this writer lives.
   int fd() const;
 
  private:

@@ -7,7 +7,7 @@ ranks.json       the local ranks, by which a restarted agent tells a live job fr
 port             the port for the other agents
 record           the path of the job's record, which a restarted agent continues
 raft/            the journal
-log              the log that the ranks read (csrc/base/shared_log.h)
+log              the log, of which the ranks read a copy (csrc/base/shared_log.h)
 bodies/          plans by hash
 """
 

@@ -12,7 +12,7 @@ namespace theseus {
 
 // A file system may hang, so `work` runs on a thread that can be left behind. It must own all that it uses.
 template <class Work>
-auto unless_disk_hangs(const Work& work, std::chrono::seconds patience = std::chrono::seconds(30))
+auto unless_disk_hangs(const Work& work, std::chrono::milliseconds patience = std::chrono::seconds(30))
     -> std::optional<decltype(work())> {
   std::packaged_task<decltype(work())()> task([work] {
     become_library_thread("theseus-file");

@@ -134,7 +134,20 @@ TEST_F(SharedLogTest, OneWriterAtATimeWhateverReadersHold) {
   log = writer();  // the lock went with the writer, although a reader holds the descriptor that it passed on
   ASSERT_NE(log, nullptr);
   ASSERT_TRUE(log->append(1, record(1)).ok());
-  EXPECT_EQ(read_all(**passed), (std::vector<std::string>{record(0), record(1)}));
+  EXPECT_EQ(read_all(**passed), std::vector<std::string>{record(0)});
+  const auto renewed = SharedLogReader::from_fd(Fd(fcntl(log->fd(), F_DUPFD_CLOEXEC, 0)));
+  EXPECT_EQ(read_all(**renewed), (std::vector<std::string>{record(0), record(1)}));
+}
+
+TEST_F(SharedLogTest, APassedDescriptorDoesNotDependOnTheFile) {
+  auto log = writer();
+  const auto passed = SharedLogReader::from_fd(Fd(fcntl(log->fd(), F_DUPFD_CLOEXEC, 0)));
+  ASSERT_TRUE(log->append(0, record(0)).ok());
+  log->freeze();
+  log.reset();
+  ASSERT_EQ(truncate(path_.c_str(), 0), 0);
+  EXPECT_EQ(read_all(**passed), std::vector<std::string>{record(0)});
+  EXPECT_TRUE((*passed)->frozen());
 }
 
 TEST_F(SharedLogTest, AnotherLogsFileIsRefused) {
