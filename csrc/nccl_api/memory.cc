@@ -2,14 +2,12 @@
 // already), so a registration is only recorded, to validate its handle later. On GPUs it lets peers read in place.
 #include "nccl_api/memory.h"
 
-#include <algorithm>
 #include <cstdint>
 #include <memory>
 #include <mutex>
 #include <string>
 #include <unordered_map>
 
-#include "drivers/cuda/deferred_free.h"
 #include "drivers/cuda/real/program_gpus.h"
 #include "engines/device_driver.h"
 #include "nccl_api/api.h"
@@ -109,20 +107,6 @@ ncclResult_t check_buffer(const char* function, const void* buffer, size_t size)
   return ncclSuccess;
 }
 
-// Frees the memory once no kernel of this library can use it. If none is running, it does so now and returns the
-// outcome.
-Status free_with_real_nccl(void* memory) {
-  const Result<cuda::Driver*> driver = device_driver();
-  if (!driver.ok()) return driver.status();
-  const Result<cuda::PointerInfo> info = (*driver)->pointer_info(memory);
-  if (!info.ok()) return info.status();
-  const auto outcome = std::make_shared<Status>();
-  cuda::DeferredFreeList::of(**driver, std::max(info->ordinal, 0)).add([memory, outcome] {
-    *outcome = real_status(*real_nccl(), "ncclMemFree", real_nccl()->ncclMemFree(memory));
-  });
-  return *outcome;
-}
-
 // On GPUs the real NCCL makes the window, if all ranks have it; otherwise it is only recorded, as on the host.
 ncclResult_t register_with_real_nccl(ncclComm_t comm, Communicator* communicator, void* buff, size_t size,
                                      ncclWindow_t* win, int winFlags) {
@@ -202,7 +186,8 @@ ncclResult_t ncclMemAlloc(void** ptr, size_t size) noexcept {
 
 ncclResult_t ncclMemFree(void* ptr) noexcept {
   if (ptr == nullptr) return ncclSuccess;
-  return report(RealHandles::all().take_memory(ptr) ? free_with_real_nccl(ptr) : mem_free(ptr));
+  if (!RealHandles::all().take_memory(ptr)) return report(mem_free(ptr));
+  return report(real_status(*real_nccl(), "ncclMemFree", real_nccl()->ncclMemFree(ptr)));
 }
 
 ncclResult_t ncclCommRegister(const ncclComm_t comm, void* buff, size_t size, void** handle) noexcept {

@@ -60,8 +60,8 @@ MemoryKinds::Mismatch MemoryKinds::compare() {
 std::string MemoryKinds::describe(Role role, int other) const {
   return "mismatched calls: rank " + std::to_string(other) + " passes host memory and rank " + std::to_string(rank_) +
          " GPU memory to " + (role == Role::Collective ? "one collective" : "a send and its receive") +
-         ". All ranks must pass the same kind; with THESEUS_PINNED_MEMORY=gpu, NCCL's API takes pinned memory as GPU "
-         "memory";
+         ". All ranks must pass the same kind; NCCL's API takes pinned memory as GPU memory unless "
+         "THESEUS_PINNED_MEMORY=host is set";
 }
 
 }  // namespace theseus

@@ -1,9 +1,6 @@
 #include "runtime/routing.h"
 
-#include <mutex>
-
 #include "base/env.h"
-#include "base/notice.h"
 #include "drivers/cuda/real/program_gpus.h"
 #include "engines/set/describe_self.h"
 #include "runtime/impl.h"
@@ -50,18 +47,12 @@ Result<Destination> to_host(Communicator::Impl& impl) {
 }
 
 // NCCL queues a call on pinned memory like any other, while programs for Theseus may read its result at once. No call
-// can do both, so a setting decides. The Python API has handled a pinned array as host memory already.
+// can do both, so such a program must say so. The Python API has handled a pinned array as host memory already.
 bool takes_pinned_as_gpu_memory(const Communicator::Impl& impl) {
   if (!impl.config.forwards) return false;
   const std::string kind = settings::pinned_memory();
-  if (kind == "auto" && impl.team.ranks > 1 && impl.engines.takes_gpu_memory()) {
-    static std::once_flag warned;
-    std::call_once(
-        warned, warn_user,
-        "a call on pinned memory blocks, and matches only other ranks' calls on host memory: set "
-        "THESEUS_PINNED_MEMORY=gpu to run it as NCCL does, or THESEUS_PINNED_MEMORY=host to drop this warning");
-  }
-  return kind == "gpu";
+  const bool has_no_gpu_library = impl.state.phase() != Phase::Joining && !impl.team.gpu_failure.ok();
+  return kind == "gpu" || (kind == "auto" && !has_no_gpu_library);
 }
 
 Result<Destination> route_by_buffers(Communicator::Impl& impl, const UsedBuffers& buffers) {

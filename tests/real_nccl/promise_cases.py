@@ -27,6 +27,40 @@ def on_many_communicators(rank):
     return peak.value, rank.cuda.fake_nccl_launches(), sorted(sums)
 
 
+def frees_with_two_gpus(rank):
+    """One process drives both GPUs. Returns the memory that each turn of ncclMemAlloc and ncclMemFree has kept."""
+
+    def in_use():
+        rank.driver("fake_memory_use", 1, ctypes.byref(now := ctypes.c_uint64()), ctypes.byref(ctypes.c_uint64()))
+        return now.value
+
+    def add_all():
+        rank.check(rank.nccl.ncclGroupStart())
+        for comm, stream, data in zip(comms, streams, arrays, strict=True):
+            rank.stream = stream
+            rank.check(all_reduce(rank, ctypes.c_void_p(comm), data))
+        rank.check(rank.nccl.ncclGroupEnd())
+
+    comms, streams, arrays, kept = (ctypes.c_void_p * 2)(), [], [], []
+    for gpu in range(2):
+        rank.use_gpu(gpu)
+        streams.append(rank.new_stream())
+        arrays.append(rank.on_gpu(np.ones(1000, np.float32)))
+    rank.check(rank.nccl.ncclCommInitAll(comms, 2, None))
+    add_all()
+    for stream in streams:
+        rank.driver("cuStreamSynchronize", stream)
+    with rank.captured(streams[0]), rank.captured(streams[1]):
+        add_all()
+    for _ in range(3):
+        before = in_use()
+        rank.check(rank.nccl.ncclMemAlloc(ctypes.byref(memory := ctypes.c_void_p()), ctypes.c_size_t(64 << 20)))
+        assert in_use() > before
+        rank.check(rank.nccl.ncclMemFree(memory))
+        kept.append(in_use() - before)
+    return kept
+
+
 def steps_and_then_a_split(rank):
     comm, stops = rank.join(), rank.on_gpu(np.zeros(1, np.float32))
     while not stops[0]:

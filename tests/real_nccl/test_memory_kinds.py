@@ -18,36 +18,32 @@ def warnings_with(cluster, text):
     return sum("theseus: warning" in line and text in line for _, line in cluster.lines)
 
 
-@pytest.mark.parametrize(("settings", "warnings"), [({}, 2), ({"THESEUS_PINNED_MEMORY": "host"}, 0)])
-def test_each_rank_is_told_once_that_pinned_memory_is_host_memory(cluster, settings, warnings):
-    assert results_of(cluster, "read_at_once", settings=settings, kinds=["pinned", "pinned"]) == [[4], [4]]
-    assert warnings_with(cluster, "THESEUS_PINNED_MEMORY=gpu") == warnings
+@pytest.mark.parametrize("other", ["pinned", "pageable"])
+def test_the_setting_takes_pinned_memory_as_host_memory(cluster, other):
+    settings = {"THESEUS_PINNED_MEMORY": "host"}
+    assert results_of(cluster, "read_at_once", settings=settings, kinds=["pinned", other]) == [[4], [4]]
 
 
-def test_pinned_memory_goes_with_another_ranks_pageable_memory(cluster):
-    assert results_of(cluster, "read_at_once", kinds=["pinned", "pageable"]) == [[4], [4]]
-
-
-def test_the_setting_takes_pinned_memory_as_nccl_does(cluster):
+def test_pinned_memory_is_taken_as_nccl_takes_it(cluster):
     alone = results_of(cluster, "pinned_as_nccl_takes_it", STOCK)
-    assert results_of(cluster, "pinned_as_nccl_takes_it", settings={"THESEUS_PINNED_MEMORY": "gpu"}) == alone
+    assert results_of(cluster, "pinned_as_nccl_takes_it") == alone
     assert warnings_with(cluster, "pinned") == 0
 
 
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("blocking", [1, 0])
-@pytest.mark.parametrize("kinds", [["pinned", "gpu"], ["gpu", "pinned"], ["pageable", "gpu"]], ids="-".join)
+@pytest.mark.parametrize("kinds", [["pageable", "pinned"], ["gpu", "pageable"], ["pageable", "gpu"]], ids="-".join)
 @pytest.mark.parametrize("call", ["sum", "transfer", "group"])
 def test_a_call_with_both_kinds_fails_on_all_ranks_and_names_the_setting(cluster, call, kinds, blocking):
-    on_gpu = kinds.index("gpu")
+    on_gpu = 1 - kinds.index("pageable")
     for result, message in results_of(cluster, "mixed", call=call, kinds=kinds, blocking=blocking):
-        assert result == INVALID_USAGE and "THESEUS_PINNED_MEMORY=gpu" in message
+        assert result == INVALID_USAGE and "THESEUS_PINNED_MEMORY=host" in message
         assert f"rank {1 - on_gpu} passes host memory and rank {on_gpu} GPU memory" in message
     assert warnings_with(cluster, "mismatched calls") == 1
 
 
 def test_a_sender_that_has_left_is_named_too(cluster):
-    (result, message), _ = results_of(cluster, "mixed", call="transfer", kinds=["gpu", "pinned"], sender_leaves=True)
+    (result, message), _ = results_of(cluster, "mixed", call="transfer", kinds=["gpu", "pageable"], sender_leaves=True)
     assert result == INVALID_USAGE and "rank 1 passes host memory" in message
 
 

@@ -22,6 +22,10 @@ def test_thirty_communicators_cost_nothing(newest):
     assert results[0] == results[1] and all(results[0][0])
 
 
+def test_memory_is_freed_after_a_capture_in_a_process_with_two_gpus(newest):
+    assert run(newest, "nccl", "promise_cases.frees_with_two_gpus", ranks=1) == [[0, 0, 0]]
+
+
 @pytest.mark.realtime
 @pytest.mark.usefixtures("cluster")
 def test_healing_needs_no_gpu_memory_and_no_launch(newest):

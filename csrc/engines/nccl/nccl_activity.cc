@@ -43,7 +43,9 @@ Status NcclActivity::mark(cuda::Stream stream) {
 
 Status NcclActivity::wait() { return last_ == nullptr ? Status() : driver_.synchronize(device_, last_.load()); }
 
+// Without this library's kernels, the process frees memory only where it would on NCCL alone.
 bool NcclActivity::busy() const {
+  if (!process_has_kernels()) return false;
   if (captured_ || last_ == nullptr) return captured_;
   const Result<bool> done = driver_.query(device_, last_.load());
   return done.ok() && !*done;
