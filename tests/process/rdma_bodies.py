@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-import os
+import signal
 import time
 
 import numpy as np
@@ -58,14 +58,15 @@ def with_resets(rank, ranks):
     say("done")
 
 
-def send_and_die(rank, ranks):
-    world, values = join(rank, ranks), np.arange(50_000, dtype=np.int32)
-    if rank == 1:
-        for _ in range(2):
-            world.send(values, 0)
-        os._exit(0)
-    hear()
-    for _ in range(2):
+def send_and_die(rank, ranks, tally):
+    """Rank 1 is killed once its sends stall. Rank 0 then receives as many as have returned."""
+    world, values = join(rank, ranks), np.arange(10_000, dtype=np.int32)
+    while rank == 1:
+        world.send(values, 0)
+        with open(tally, "a") as file:
+            file.write(".")
+        signal.setitimer(signal.ITIMER_REAL, 0.5)
+    for _ in range(hear()["count"]):
         world.recv(data := np.empty_like(values), 1)
         assert (data == values).all()
     say("done")

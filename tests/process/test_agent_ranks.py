@@ -175,6 +175,18 @@ def job(tmp_path: Path) -> Iterator[Job]:
 
 
 @pytest.mark.slow
+def test_ranks_follow_the_log_without_a_file_in_the_state_folder(job: Job) -> None:
+    """Reading or closing such a file would wait for a file system that hangs."""
+    eventually(job.together, "both hosts have agents, and they have a log")
+    with job.connect() as agent:
+        agent.append(attribute("signal"))
+    for number, rank in enumerate(job.ranks):
+        eventually(lambda number=number: job.installed(number) >= 1, f"rank {number} has installed the record")
+        files = {os.path.realpath(each) for each in Path(f"/proc/{rank.pid}/fd").iterdir()}
+        assert files.isdisjoint(str(each) for each in (job.folder / "state").resolve().rglob("*") if each.is_file())
+
+
+@pytest.mark.slow
 def test_ranks_start_keep_and_end_their_agents(job: Job) -> None:
     """Nobody starts an agent by hand; killed ones come back with the same log; ranks install what was appended."""
     before = eventually(job.together, "both hosts have agents, and they have a log")

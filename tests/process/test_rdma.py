@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import uuid
 from pathlib import Path
 
@@ -77,14 +78,14 @@ def test_failover_from_gpu_memory_needs_no_cuda_queue(state):
 
 
 @pytest.mark.parametrize("failover", ["1", "0"])
-def test_a_send_that_has_returned_survives_an_abrupt_end(failover):
+def test_a_send_that_has_returned_survives_an_abrupt_end(failover, tmp_path):
     def place(rank):
         return {"THESEUS_HOST": f"h{rank}", "VERBS_PROCESS": str(rank), "NCCL_IB_HCA": f"rxe{rank}"}
 
     settings = over_verbs(VERBS_HOSTS="2", VERBS_NICS="2", NCCL_DEBUG="", THESEUS_FAILOVER=failover)
-    with Ranks("rdma_bodies.send_and_die", 2, place, settings) as ranks:
-        ranks[1].wait_for_end()
-        ranks[0].tell()
+    with Ranks("rdma_bodies.send_and_die", 2, place, settings, tally=str(tmp_path / "sent")) as ranks:
+        assert ranks[1].wait_for_end() == -signal.SIGALRM
+        ranks[0].tell(count=(tmp_path / "sent").stat().st_size)
         ranks[0].wait_for("done")
 
 
