@@ -26,6 +26,22 @@ def sums_with_a_restart(rank):
         rank.check(rank.nccl.ncclCommDestroy(comm))
 
 
+def sums_after_joint_starts(rank, count):
+    """Non-blocking communicators, which all start before the first is ready."""
+    ids = [UniqueId.from_buffer_copy(rank.meet(bytes(rank.nccl.unique_id()))) for _ in range(count)]
+    comms, config = [c_void_p() for _ in ids], with_values(Config.default(), {"blocking": 0})
+    results = [
+        rank.nccl.ncclCommInitRankConfig(byref(comm), rank.ranks, unique_id, rank.number, config)
+        for comm, unique_id in zip(comms, ids, strict=True)
+    ]
+    for result, comm in zip(results, comms, strict=True):
+        rank.check(result, comm)
+    for comm in comms:
+        sum_ones(rank, comm, rank.ranks)
+    for comm in comms:
+        rank.check(rank.nccl.ncclCommDestroy(comm))
+
+
 def sums_in_groups(rank, groups, late=None, splits=False, blocking=1, net_name=None):
     """Each group gets a communicator, and all groups so far then sum. Rank 0 is in all of them.
 

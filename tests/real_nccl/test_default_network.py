@@ -70,6 +70,12 @@ def test_the_plugin_is_checked_once_and_only_between_hosts(release, tmp_path):
 
 
 @rare
+def test_communicators_that_start_together_share_one_check(hosts):
+    assert hosts.networks_of("network_cases.sums_after_joint_starts", count=6) == ["Theseus"] * 6
+    assert hosts.counts(CHECKS, STAYS) == [1, 0]
+
+
+@rare
 def test_other_settings_or_a_damaged_verdict_are_checked_again(hosts):
     for settings in ({}, {"NCCL_PROTO": "Simple"}):
         assert (hosts.networks([ACROSS], settings), hosts.counts(CHECKS)) == (["Theseus"], [1])

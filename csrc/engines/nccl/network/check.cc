@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <future>
+#include <map>
 #include <mutex>
 #include <set>
 #include <thread>
@@ -97,6 +98,56 @@ class NetVerdict {
   std::string path_;
 };
 
+// Communicators that start together check one after the other, since each check takes a GPU's memory and times its
+// NICs. The smallest id goes first, so that all ranks come to choose the same.
+class CheckTurn {
+ public:
+  CheckTurn(const cuda::DeviceInfo& gpu, const CommId& id) : gpu_(uuid_of(gpu)), id_(id.to_string()) {
+    const std::lock_guard lock(mutex());
+    queues()[gpu_].waiting.insert(id_);
+  }
+  ~CheckTurn() {
+    release();
+    const std::lock_guard lock(mutex());
+    std::multiset<std::string>& waiting = queues()[gpu_].waiting;
+    waiting.erase(waiting.find(id_));
+  }
+  CheckTurn(const CheckTurn&) = delete;
+  CheckTurn& operator=(const CheckTurn&) = delete;
+
+  // Ranks of one communicator may share a GPU.
+  bool take() {
+    const std::lock_guard lock(mutex());
+    Queue& queue = queues()[gpu_];
+    if (queue.holders == 0) queue.holder = *queue.waiting.begin();
+    is_held_ = queue.holder == id_;
+    queue.holders += is_held_ ? 1 : 0;
+    return is_held_;
+  }
+  void release() {
+    const std::lock_guard lock(mutex());
+    queues()[gpu_].holders -= std::exchange(is_held_, false) ? 1 : 0;
+  }
+
+ private:
+  struct Queue {
+    std::multiset<std::string> waiting;
+    std::string holder;
+    int holders = 0;
+  };
+  static std::mutex& mutex() {
+    static auto& own = *new std::mutex;
+    return own;
+  }
+  static std::map<std::string, Queue>& queues() {
+    static auto& by_gpu = *new std::map<std::string, Queue>;
+    return by_gpu;
+  }
+
+  const std::string gpu_, id_;
+  bool is_held_ = false;
+};
+
 // One rank's part. `all_` has every rank's latest message.
 class NetCheck {
  public:
@@ -105,6 +156,7 @@ class NetCheck {
 
   Result<CheckMessage> run(const cuda::DeviceInfo& gpu, const NetVerdict& verdict) {
     THESEUS_TRY(share(verdict.read()));
+    if (is_open()) THESEUS_TRY(await_turn(gpu, verdict));
     if (!is_open()) return outcome();
     if (team_.rank == 0) tell_user("checking the net plugin on these GPUs and NICs; later jobs use the verdict");
     if (!group_has_passed()) start_process(gpu);
@@ -134,6 +186,20 @@ class NetCheck {
     all_.clear();
     for (const std::string& each : *messages) all_.push_back(CheckMessage::decode(each));
     return {};
+  }
+
+  // A rank holds its GPU only for one exchange, unless all do. The check before may have left a verdict.
+  Status await_turn(const cuda::DeviceInfo& gpu, const NetVerdict& verdict) {
+    constexpr auto kPause = std::chrono::milliseconds(100);
+    const Deadline patience = deadline_.at_most(deadline_.remaining() / 2);
+    for (turn_.emplace(gpu, team_.id);; std::this_thread::sleep_for(kPause)) {
+      const CheckMessage busy = patience.expired()
+                                    ? CheckMessage{CheckKind::Failed, "other communicators' checks have kept its GPU"}
+                                    : CheckMessage{CheckKind::Busy};
+      THESEUS_TRY(share(turn_->take() ? verdict.read() : busy));
+      if (!any_is(CheckKind::Busy) || any_is(CheckKind::Failed) || any_is(CheckKind::Unfit)) return {};
+      turn_->release();
+    }
   }
 
   // The communicator itself must still be created in time.
@@ -168,6 +234,7 @@ class NetCheck {
   const Deadline deadline_;
   const std::vector<int> group_;
   std::vector<CheckMessage> all_;
+  std::optional<CheckTurn> turn_;  // outlasts the process
   std::optional<CheckProcess> process_;
   double seconds_ = 0;  // that the process has
   Deadline limit_ = Deadline::never();

@@ -15,6 +15,7 @@ struct CheckMessage {
   static constexpr size_t kMostBytes = 1024;
   enum class Kind : char {
     Running = 'r',
+    Busy = 'b',  // only between ranks: another communicator has its turn on the GPU
     Ids = 'i',
     Passed = 'p',
     Failed = 'f',
@@ -26,7 +27,7 @@ struct CheckMessage {
 
   std::string encode() const { return static_cast<char>(kind) + text.substr(0, kMostBytes - 1); }
   static CheckMessage decode(const std::string& bytes) {
-    if (bytes.find_first_of("ripfu") != 0) return {Kind::Failed, "its process has sent a malformed message"};
+    if (bytes.find_first_of("rbipfu") != 0) return {Kind::Failed, "its process has sent a malformed message"};
     return {static_cast<Kind>(bytes[0]), bytes.substr(1)};
   }
 };
