@@ -39,6 +39,22 @@ TEST(VerbsBackend, AForkedChildReadsRegisteredMemory) {
   EXPECT_EQ(status, 0);
 }
 
+// libibverbs is loaded once, so this needs a process of its own.
+TEST(EmulatedOldKernel, AForkedChildKeepsTheProgramsMemory) {
+  const auto register_and_fork = [] {
+    setenv("VERBS_OLD_KERNEL", "1", 1);
+    std::vector<char> buffer(size_t{1} << 20, 7);
+    VerbsWorld world;
+    (void)world.ranks[0]->register_memory({buffer.data(), buffer.size(), {}, nullptr});
+    const pid_t child = fork();
+    if (child == 0) _exit(std::ranges::count(buffer, 7) == std::ssize(buffer) ? 0 : 1);
+    int status = -1;
+    _exit(waitpid(child, &status, 0) == child && status == 0 ? 0 : 1);
+  };
+  GTEST_FLAG_SET(death_test_style, "threadsafe");
+  EXPECT_EXIT(register_and_fork(), ::testing::ExitedWithCode(0), "");
+}
+
 TEST(VerbsBackend, ALateReceiverHoldsTheSenderUp) {
   VerbsWorld world(1);
   CheckedStream& stream = world.stream(0, 0);

@@ -36,7 +36,8 @@ Result<Library> load_library() {
   found.set_ece = reinterpret_cast<decltype(found.set_ece)>(dlsym(handle, "ibv_set_ece"));
   // Kernels before 5.12 would give registered pages to a child. ibv_fork_init() prevents that by leaving them out of
   // the child, which then crashes on them, so it is a last resort. It fails if memory has been registered already.
-  if (!kernel_copies_registered_pages(handle)) (void)found.fork_init();
+  found.hides_pages_from_children = !kernel_copies_registered_pages(handle);
+  if (found.hides_pages_from_children) (void)found.fork_init();
   return found;
 }
 

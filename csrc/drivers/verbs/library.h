@@ -45,6 +45,8 @@ struct Library {
   int (*set_ece)(abi::Pair*, abi::Ece*) = nullptr;
   // Null before rdma-core 34.
   abi::Memory* (*reg_dmabuf_mr)(abi::Domain*, uint64_t, size_t, uint64_t, int, int) = nullptr;
+  // A forked child lacks the pages that are registered, as before Linux 5.12 or rdma-core 35.
+  bool hides_pages_from_children = false;
 };
 
 // Loaded at the first call, and never unloaded. The error says what to install.

@@ -165,6 +165,8 @@ Status VerbsBackend::register_on(int rail, const MemoryRange& range, verbs::Rail
 Result<std::unique_ptr<MemoryRegion>> VerbsBackend::register_memory(const MemoryRange& range) {
   // Under a limit, buffers that are merely faster when registered would take the room of rings that have to be.
   if (range.device == nullptr) THESEUS_TRY(verbs::check_locked_memory(SIZE_MAX));
+  if (range.device == nullptr && verbs::library()->hides_pages_from_children)
+    return Status::system("a forked child would lack its pages, before Linux 5.12 or rdma-core 35");
   auto region = std::make_unique<verbs::RailRegistrations>();
   region->by_rail.resize(domains_.size());
   region->copies = copies_;

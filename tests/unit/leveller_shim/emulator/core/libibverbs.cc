@@ -137,7 +137,9 @@ int ibv_fork_init() {
   return 0;
 }
 
-ibv_fork_status ibv_is_fork_initialized() { return IBV_FORK_UNNEEDED; }
+ibv_fork_status ibv_is_fork_initialized() {
+  return std::getenv("VERBS_OLD_KERNEL") == nullptr ? IBV_FORK_UNNEEDED : IBV_FORK_DISABLED;
+}
 
 int ibv_query_device(ibv_context* context, ibv_device_attr* attributes) {
   *attributes = {};
