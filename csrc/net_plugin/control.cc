@@ -14,15 +14,13 @@ namespace theseus::nccl_net {
 namespace {
 
 enum FrameKind : uint32_t {
-  kPeer = 1,   // the rails of its device, and the record
-  kIntroduce,  // from the sender: this connection introduces the agents
-  kMember,     // of Membership
+  kPeer = ControlSession::kFirstType,  // the rails of its device, and the record
+  kIntroduce,                          // from the sender: this connection introduces the agents
+  kMember,                             // of Membership
   kPing,
   kPong,
   kFirstOfDataPath = 16,
 };
-constexpr size_t kMaxControlBytes = 1 << 20;
-constexpr size_t kMaxKeptControlBytes = 16 << 20;
 constexpr size_t kMaxUnheardFrames = 4096;
 constexpr uint64_t kAnswerHoldsNs = 1'000'000'000;
 // How long one connect() of Linux takes to fail.
@@ -55,69 +53,56 @@ double seconds_to_connect(int error) {
   return (retries + 1) * (one_try + first_pause * retries / 2);
 }
 
-Control::Control(const Process& process, const CommId& id, int rank, const std::vector<int>& rails)
+Control::Control(const Process& process, const Id128& listener, uint64_t number, int rank,
+                 const std::vector<int>& rails)
     : process_(process),
-      id_(id),
+      listener_id_(listener),
+      number_(number),
+      id_(derive_id(listener, "connection " + std::to_string(number))),
       rank_(rank),
       rails_{rails, rails},
       waits_like_nccl_(!is_set("THESEUS_HEARTBEAT_TIMEOUT")) {}
 
-// A listener may accept several connections. Their senders draw the rail and channel of their hellos at random.
-CommId Control::id_of(const Hello& hello) {
-  return derive_id(hello.communicator,
-                   "connection " + std::to_string(hello.rail) + " " + std::to_string(hello.channel));
-}
-
+// A listener may accept connections of several processes, so each numbers its own from a random start.
 std::shared_ptr<Control> Control::dial(const Process& process, const std::vector<int>& rails, const Id128& listener,
                                        std::vector<Address> addresses) {
-  const Id128 random = random_id();
-  const Hello hello{.communicator = listener,
-                    .purpose = Purpose::NetPlugin,
-                    .source = kSender,
-                    .destination = kReceiver,
-                    .rail = static_cast<int32_t>(random.high),
-                    .channel = static_cast<int32_t>(random.low)};
-  auto control = std::make_shared<Control>(process, id_of(hello), kSender, rails);
-  process.server->loop().post([control, hello, addresses = std::move(addresses)] {
-    FrameSession::Options options = control->session_options();
-    options.addresses = addresses;
-    control->session_ = FrameSession::dial(*control->process_.server, hello, {}, std::move(options));
-    control->send_self();
-  });
+  static std::atomic<uint64_t> last_number{random_id().low / 2};
+  auto control = std::make_shared<Control>(process, listener, ++last_number, kSender, rails);
+  control->addresses_ = std::move(addresses);
+  process.server->loop().post([control] { control->connect(); });
   return control;
 }
 
-std::shared_ptr<Control> Control::accept(const Process& process, const std::vector<int>& rails, const Hello& hello,
-                                         Socket socket) {
-  auto control = std::make_shared<Control>(process, id_of(hello), kReceiver, rails);
+void Control::connect() {
+  std::shared_ptr<ControlSession> session = ControlSession::find(process_, addresses_);
+  has_dialled_ = session == nullptr;
+  if (has_dialled_) session = ControlSession::dial(process_, addresses_, listener_id_);
+  session_ = session;
+  silent_seconds_ = session->frames().silent_seconds();
+  session->add(number_, shared_from_this());
+  session->connect(number_, listener_id_);
+  if (session_ == session) send_self();
+}
+
+std::shared_ptr<Control> Control::accept(const Process& process, const std::vector<int>& rails, const Id128& listener,
+                                         const std::shared_ptr<ControlSession>& session, uint64_t number) {
+  auto control = std::make_shared<Control>(process, listener, number, kReceiver, rails);
   // The sender may send over TCP long before NCCL accepts the connection.
   process.server->expect_handler(control->id_, Purpose::Data, kReceiver);
-  control->session_ = FrameSession::accept(*process.server, hello, std::move(socket), control->session_options());
+  control->session_ = session;
+  session->add(number, control);
   control->send_self();
   return control;
 }
 
-void Control::offer(const Hello& hello, Socket socket) {
-  session_ == nullptr ? FrameSession::refuse(socket) : session_->offer(hello, std::move(socket));
-}
-
-// The callbacks own this object until end().
-FrameSession::Options Control::session_options() {
-  const auto self = shared_from_this();
-  FrameSession::Options options;
-  options.max_frame_bytes = kMaxControlBytes;
-  options.max_kept_bytes = kMaxKeptControlBytes;
-  options.timeout = settings::heartbeat_timeout();
-  options.sets_up = true;
-  options.on_frame = [self](const Frame& frame) { self->take(frame); };
-  options.on_heartbeat = [self] { self->on_heartbeat(); };
-  options.awaits_peer = [self] { return self->peers_.empty() || self->has_asked_; };
-  options.on_end = [self](FrameSession::End, const std::string& why) { self->end(why); };
-  return options;
+// The other end may have closed another connection's session just as this one joined it.
+void Control::on_end(const std::string& why, bool is_lost) {
+  if (is_lost && rank_ == kSender && peers_.empty() && !has_dialled_) return connect();
+  end(why);
 }
 
 void Control::on_heartbeat() {
-  const FrameSession& session = *session_;
+  const FrameSession& session = session_->frames();
   is_silent_ = session.is_silent();
   is_overdue_ = session.overdue();
   may_have_ended_ = session.peer_may_be_gone();
@@ -159,9 +144,12 @@ void Control::listen(Listener listener) {
 }
 
 void Control::send(uint32_t type, std::string payload) {
-  process_.server->loop().post([self = shared_from_this(), type, payload = std::move(payload)] {
-    if (const auto session = self->session_) session->send(type, payload);  // a copy: this may end it
-  });
+  process_.server->loop().post(
+      [self = shared_from_this(), type, payload = std::move(payload)] { self->send_now(type, payload); });
+}
+
+void Control::send_now(uint32_t type, std::string_view payload) {
+  if (const auto session = session_) session->send(number_, type, payload);  // a copy: this may end it
 }
 
 Result<bool> Control::has_met() const {
@@ -204,12 +192,12 @@ void Control::send_self() {
   WireWriter out;
   out.number(static_cast<uint8_t>(rails_of(rank_).size()));
   for (const int rail : rails_of(rank_)) out.number(static_cast<uint16_t>(rail));
-  session_->send(kPeer, out.raw(encode(with_present_job(process_.self))).take());
+  send_now(kPeer, out.raw(encode(with_present_job(process_.self))).take());
 }
 
 void Control::meet(Peer other, const std::vector<int>& rails) {
-  session_->add_addresses(listeners_of(process_.self, other));
-  session_->set_persistent(true);
+  session_->frames().add_addresses(listeners_of(process_.self, other));
+  session_->frames().set_persistent(true);
   {
     const std::lock_guard lock(mutex_);
     peers_.assign(2, with_present_job(process_.self));
@@ -224,19 +212,21 @@ void Control::meet(Peer other, const std::vector<int>& rails) {
     return;
   }
   if (!settings::job_log().empty() || !introduced_hosts().insert(receiver.host).second) return;
-  session_->send(kIntroduce, {});
+  send_now(kIntroduce, {});
   introduce_agents();
 }
 
 void Control::introduce_agents() {
-  const auto send = [session = session_](int /*to*/, const std::string& bytes) { session->send(kMember, bytes); };
+  const auto send = [weak = weak_from_this()](int /*to*/, const std::string& bytes) {
+    if (const auto self = weak.lock()) self->send_now(kMember, bytes);
+  };
   membership_ = Membership::start(id_, rank_, peers_, topology_of(peers_), {1 - rank_}, send);
   connected_hosts_ = ConnectedHosts::of_job(peers_, nullptr);
 }
 
 void Control::end(const std::string& why) {
   departures_->add(1 - rank_, {Departure::Kind::Abnormal, why});
-  if (session_ != nullptr) std::exchange(session_, nullptr)->close();
+  if (session_ != nullptr) std::exchange(session_, nullptr)->remove(number_);
   if (listener_) std::exchange(listener_, nullptr)(std::nullopt);
   if (membership_ == nullptr) return;
   std::exchange(membership_, nullptr)->stop();

@@ -1,6 +1,6 @@
-// The session beside each of NCCL's connections. Its ends exchange their Peer records over it, introduce their hosts'
-// agents to each other, open queue pairs, and learn from its end that the other has left. It outlives resets and moves
-// between NICs.
+// The frames beside each of NCCL's connections. Its ends exchange their Peer records in them, introduce their hosts'
+// agents to each other, open queue pairs, and learn that the other has left. Their session (control_session.h) outlives
+// resets and moves between NICs.
 //
 // The watch thread serves it, so neither end waits for the other to call the plugin. Once it is set up, neither
 // silence nor a firewall ends it: RDMA may work where TCP does not, and NCCL waits for a paused rank. It sends nothing
@@ -16,10 +16,9 @@
 #include <vector>
 
 #include "bootstrap/control/departures.h"
-#include "bootstrap/frame_session.h"
 #include "hot_swap/connected_hosts.h"
 #include "hot_swap/membership.h"
-#include "net_plugin/process.h"
+#include "net_plugin/control_session.h"
 
 namespace theseus::nccl_net {
 
@@ -30,19 +29,17 @@ inline constexpr int kReceiver = 1;
 // For how long NCCL tries to connect if every try ends with this errno. 0: none has ended yet.
 double seconds_to_connect(int error);
 
-class Control : public std::enable_shared_from_this<Control> {
+class Control : public ControlSession::User, public std::enable_shared_from_this<Control> {
  public:
   // Both stay open until close(), or until the other end closes.
   static std::shared_ptr<Control> dial(const Process& process, const std::vector<int>& rails, const Id128& listener,
                                        std::vector<Address> addresses);
-  // On the watch thread, as is offer(), which takes the further connections with the same id_of().
-  static std::shared_ptr<Control> accept(const Process& process, const std::vector<int>& rails, const Hello& hello,
-                                         Socket socket);
-  void offer(const Hello& hello, Socket socket);
-  static CommId id_of(const Hello& hello);
+  // On the watch thread.
+  static std::shared_ptr<Control> accept(const Process& process, const std::vector<int>& rails, const Id128& listener,
+                                         const std::shared_ptr<ControlSession>& session, uint64_t number);
   // `rank`: kSender or kReceiver. `rails`: of the device that NCCL has chosen for this end; none if that is a device
   // of the site's plugin.
-  Control(const Process& process, const CommId& id, int rank, const std::vector<int>& rails);
+  Control(const Process& process, const Id128& listener, uint64_t number, int rank, const std::vector<int>& rails);
   void close(std::string why = "it was closed here");
 
   // Frames of the data path, whose types are from 16 on. The listener runs on the watch thread. It gets all that have
@@ -65,10 +62,9 @@ class Control : public std::enable_shared_from_this<Control> {
 
   // Whether the connection waits wherever NCCL's would. It does unless the user has set THESEUS_HEARTBEAT_TIMEOUT.
   bool waits_like_nccl() const { return waits_like_nccl_; }
-  // Whether the other end has answered within the last second. If not, it is asked. A data path gives up nothing that
-  // still works without this, because the replacement needs the session.
+  // Whether the other end has answered within the last second. If not, it is asked.
   bool answers();
-  // These four are false unless an answer or an acknowledgement is due.
+  // These four are false unless an answer or an acknowledgement is due, to any connection of the session.
   bool is_silent() const { return is_silent_; }
   bool is_overdue() const { return is_overdue_; }
   // Its process has ended, or a firewall makes it seem so. A failure of the data path tells which.
@@ -78,22 +74,29 @@ class Control : public std::enable_shared_from_this<Control> {
 
  private:
   // These run on the watch thread.
-  FrameSession::Options session_options();
-  void on_heartbeat();
-  void take(const Frame& frame);
+  void take(const Frame& frame) override;
+  void on_heartbeat() override;
+  bool awaits_peer() const override { return peers_.empty() || has_asked_; }
+  void on_end(const std::string& why, bool is_lost) override;
+  void connect();
+  void send_now(uint32_t type, std::string_view payload);
   void send_self();
   void meet(Peer other, const std::vector<int>& rails);
   void introduce_agents();
   void end(const std::string& why);
 
   const Process& process_;
+  const Id128 listener_id_;
+  const uint64_t number_;  // in the session
   const CommId id_;
   const int rank_;
   std::array<std::vector<int>, 2> rails_;
   const std::shared_ptr<Departures> departures_ = std::make_shared<Departures>(2);
   mutable std::mutex mutex_;  // guards peers_, which only the watch thread writes
   std::vector<Peer> peers_;
-  std::shared_ptr<FrameSession> session_;  // null after its end
+  std::vector<Address> addresses_;           // of the listener
+  std::shared_ptr<ControlSession> session_;  // null after its end
+  bool has_dialled_ = false;                 // that session
   std::shared_ptr<Membership> membership_;
   std::shared_ptr<ConnectedHosts> connected_hosts_;
   Listener listener_;

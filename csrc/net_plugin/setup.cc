@@ -1,6 +1,9 @@
 #include "net_plugin/setup.h"
 
+#include <sys/socket.h>
+
 #include <algorithm>
+#include <cerrno>
 #include <cstring>
 #include <unordered_map>
 
@@ -12,8 +15,8 @@ namespace theseus::nccl_net {
 namespace {
 
 // The last character is the version of the handle, the control frames and the data paths.
-constexpr std::string_view kHandleMagic = "THESNET4";
-constexpr std::string_view kWrapperMagic = "THESITE1";
+constexpr std::string_view kHandleMagic = "THESNET5";
+constexpr std::string_view kWrapperMagic = "THESITE2";
 
 std::string_view magic_for(const std::vector<int>& rails) { return rails.empty() ? kWrapperMagic : kHandleMagic; }
 
@@ -69,6 +72,7 @@ class Attempt {
     const Result<bool> met = control_->has_met();
     if (!met.ok()) return Status(met.status().code(), "cannot connect to " + host_ + ": " + met.status().message());
     if (*met) return std::exchange(control_, nullptr);
+    THESEUS_TRY(descriptors_.check());
     if (!answer_.expired()) return std::shared_ptr<Control>();
     return Status::remote("the process at " + host_ + " has not answered within THESEUS_INIT_TIMEOUT");
   }
@@ -86,24 +90,34 @@ class Attempt {
       is_set("THESEUS_INIT_TIMEOUT") ? Deadline::after(settings::init_timeout()) : Deadline::never();
   Deadline abandoned_ = Deadline::never();
   bool seems_abandoned_ = false;
+  DescriptorWatch descriptors_;
 };
 
 }  // namespace
 
+// Others may hold the last ones for a moment.
+Status DescriptorWatch::check() {
+  constexpr double kPeriodSeconds = 0.5;
+  if (!next_.expired()) return {};
+  next_ = Deadline::after(kPeriodSeconds);
+  const Fd trial(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0));
+  const int error = errno;
+  const bool lacks = !trial && (error == EMFILE || error == ENFILE);
+  return std::exchange(has_lacked_, lacks) && lacks ? descriptor_error("cannot open a connection", error) : Status();
+}
+
 Listener::Listener(const Process& process, const std::vector<int>& rails, void* handle) : process_(process) {
   write_handle(magic_for(rails), id_, process.self, handle);
-  const auto arrive = [&process, rails, arrived = arrived_](const Hello& hello, Socket socket) {
-    const auto [known, is_new] = arrived->known.try_emplace(Control::id_of(hello));
-    if (!is_new) return known->second->offer(hello, std::move(socket));
-    known->second = Control::accept(process, rails, hello, std::move(socket));
+  const auto arrive = [&process, rails, id = id_, arrived = arrived_](const auto& session, uint64_t number) {
+    std::shared_ptr<Control> control = Control::accept(process, rails, id, session, number);
     const std::lock_guard lock(arrived->mutex);
-    arrived->controls.push_back(known->second);
+    arrived->controls.push_back(std::move(control));
   };
-  process.server->register_handler(id_, Purpose::NetPlugin, kReceiver, arrive);
+  process.server->loop().run([&] { ControlSession::listen(process, id_, arrive); });
 }
 
 Listener::~Listener() {
-  process_.server->loop().run([this] { process_.server->unregister_handler(id_, Purpose::NetPlugin, kReceiver); });
+  process_.server->loop().run([this] { ControlSession::stop_listening(process_, id_); });
   for (const std::shared_ptr<Control>& control : arrived_->controls) control->close();
 }
 
@@ -118,6 +132,7 @@ Result<std::shared_ptr<Control>> Listener::accept() {
     control->close();
     return met.status();
   }
+  THESEUS_TRY(descriptors_.check());
   return std::shared_ptr<Control>();
 }
 

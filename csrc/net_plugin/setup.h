@@ -4,11 +4,21 @@
 #include <deque>
 #include <memory>
 #include <mutex>
-#include <unordered_map>
 
 #include "net_plugin/control.h"
 
 namespace theseus::nccl_net {
+
+// A connection that lacks a descriptor would only wait, so who waits for one asks this.
+class DescriptorWatch {
+ public:
+  // An error that names the limit, once the process has been unable to open a socket for a while. Cheap.
+  Status check();
+
+ private:
+  Deadline next_ = Deadline::after(0);
+  bool has_lacked_ = false;
+};
 
 class Listener {
  public:
@@ -23,13 +33,13 @@ class Listener {
 
  private:
   struct Arrived {
-    std::unordered_map<CommId, std::shared_ptr<Control>> known;  // for the watch thread
     std::mutex mutex;
     std::deque<std::shared_ptr<Control>> controls;  // not accepted yet
   };
 
   const Process& process_;
   const Id128 id_ = random_id();
+  DescriptorWatch descriptors_;
   const std::shared_ptr<Arrived> arrived_ = std::make_shared<Arrived>();
 };
 

@@ -148,8 +148,7 @@ def tags(plugin: Plugin) -> None:
 def gpu_memory(plugin: Plugin) -> None:
     """A dma-buf is written directly, and flushed by each NIC that has written, even one that has died since.
 
-    On a detour its own NIC copies into it. While that card is dead, one other writes and flushes it: twice if
-    all its lines end alike, as those of LL128 and a single line do.
+    On a detour its own NIC copies into it.
     """
     descriptor = c.CDLL(None).memfd_create(b"gpu", 0)  # conda-forge's Pythons lack os.memfd_create
     os.ftruncate(descriptor, 4096)
@@ -170,9 +169,7 @@ def gpu_memory(plugin: Plugin) -> None:
 
         idle = (0, 0)
         assert reads_and_copies(UP) == reads_and_copies(SILENT) == [idle, idle, (1, 0), idle]
-        for size, passes in ((300, 1), (128, 2)):
-            after = reads_and_copies(SILENT, size)
-            assert (after.pop(2), sorted(after)) == (idle, [idle, idle, (passes, passes * size)])
+        set_link(2, CUT)
         until(lambda: reads_and_copies(CUT) == [idle, idle, (1, 300), idle] or None)
         set_link(2, UP)
         plugin.call("deregMr", receiver.end, region)
@@ -183,7 +180,7 @@ def access(plugin: Plugin) -> None:
 
     def registered(end: End) -> tuple[int, int | None]:
         assert VERBS is not None
-        return VERBS.emulated_verbs_access(b"rxe0_1", end.buffer, c.byref(domain := c.c_void_p())), domain.value
+        return VERBS.emulated_verbs_access(b"rxe0_0", end.buffer, c.byref(domain := c.c_void_p())), domain.value
 
     other = Plugin(LIBRARY, plugin.version)
     with connection(plugin) as ours, connection(plugin) as more, connection(other) as theirs:

@@ -11,7 +11,7 @@ import time
 import numpy as np
 
 from benchmarks.rigs.rank import all_reduce
-from benchmarks.rigs.verbs import DOWN, LIBRARY, SILENT, UP, hgx_host, on_testbed, traffic_of
+from benchmarks.rigs.verbs import CUT, DOWN, LIBRARY, SILENT, UP, hgx_host, on_testbed, traffic_of
 from real_nccl.cases import check_sum, sums_and_messages
 
 COUNT, MOST_CALLS = 70001, 60
@@ -39,7 +39,7 @@ def sums_while_a_nic_dies(rank, verbs):
     emulator, comm = load(rank, verbs), rank.join()
     for call in range(4):
         if call == 1:
-            emulator.emulated_verbs_set_link(b"rxe0_1", SILENT)
+            emulator.emulated_verbs_set_link(b"rxe0_1", CUT)
         check_sum(rank, comm, COUNT)
     rank.check(rank.nccl.ncclCommDestroy(comm))
     return traffic_of(emulator, rank.number, 0).reads

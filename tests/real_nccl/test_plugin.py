@@ -8,7 +8,7 @@ import pytest
 from abi.binding import library_folder
 
 from benchmarks.rigs.cluster import OVER_PLUGIN, STOCK, Cluster
-from benchmarks.rigs.verbs import CUT, DOWN, SILENT, SLOW
+from benchmarks.rigs.verbs import CUT, SLOW
 from benchmarks.rigs.verbs import LIBRARY as VERBS
 from benchmarks.verbs.net_harness import REMOTE_ERROR
 from real_nccl.jobs import ALONE, PATH, run
@@ -49,8 +49,7 @@ def test_a_job_with_gpudirect_outlives_a_nic(newest, protocol, tmp_path):
     settings = settings_of("verbs", tmp_path) | {"NCCL_PROTO": protocol, "NCCL_CUMEM_ENABLE": "1"}
     settings |= {"FAKE_GPUDIRECT": "1", "NCCL_NET_GDR_LEVEL": "SYS", "NCCL_NET_FORCE_FLUSH": "1"}
     flushes = run(newest, ALONE, "over_plugin.sums_while_a_nic_dies", hosts=2, settings=settings, verbs=str(VERBS))
-    # On the first host, that NIC stands in for the dead one, and flushes under any protocol.
-    assert [count > 0 for count in flushes] == [True, protocol == "Simple"]
+    assert [count > 0 for count in flushes] == [protocol == "Simple"] * 2
     assert "via NET/Theseus/1/GDRDMA" in log_in(tmp_path)
 
 
@@ -92,32 +91,24 @@ def test_the_emulator_corrupts_ll128_over_a_far_nic(newest, protocol, far, corru
     ("protocol", "link", "other_gpu"),
     [
         pytest.param("LL128", SLOW, 0, id="LL128-slow", marks=pytest.mark.realtime),
-        pytest.param("LL128", SILENT, 0, id="LL128-dead-card"),
-        pytest.param("LL128", CUT, 0, id="LL128-cut-cable", marks=pytest.mark.exhaustive),
-        pytest.param("LL128", DOWN, 0, id="LL128-down", marks=pytest.mark.exhaustive),
+        pytest.param("LL128", CUT, 0, id="LL128-cut-cable"),
         pytest.param(
             "LL128", SLOW, 1, id="LL128-slow-across-rails", marks=[pytest.mark.realtime, pytest.mark.exhaustive]
         ),
-        pytest.param("LL128", SILENT, 1, id="LL128-dead-across-rails", marks=pytest.mark.exhaustive),
-        pytest.param("Simple", SILENT, 0, id="Simple-dead-card", marks=pytest.mark.exhaustive),
+        pytest.param("LL128", CUT, 1, id="LL128-cut-across-rails", marks=pytest.mark.exhaustive),
+        pytest.param("Simple", CUT, 0, id="Simple-cut-cable", marks=pytest.mark.exhaustive),
     ],
 )
 def test_a_detour_keeps_the_sums_right(newest, protocol, link, other_gpu, tmp_path):
-    """A far NIC touches a GPU's memory only where the near one cannot copy."""
-    faulty, healthy = on_hgx_hosts(
-        newest, "sums_on_a_detour", tmp_path, {"NCCL_PROTO": protocol}, link=link, other_gpu=other_gpu
-    )
-    assert faulty["wrong"] == healthy["wrong"] == healthy["torn"] == healthy["far_reads"] == 0
-    if link in (SLOW, CUT):
-        assert faulty["torn"] == faulty["far_reads"] == 0
-    else:
-        assert faulty["torn"] > 0
+    """A far NIC never touches a GPU's memory."""
+    hosts = on_hgx_hosts(newest, "sums_on_a_detour", tmp_path, {"NCCL_PROTO": protocol}, link=link, other_gpu=other_gpu)
+    assert hosts == [{"wrong": 0, "torn": 0, "far_reads": 0}] * 2
 
 
 def test_a_dead_card_without_a_safe_detour_ends_the_job(newest, tmp_path):
-    settings = {"NCCL_NET_GDR_LEVEL": "PXB", "THESEUS_HEARTBEAT_TIMEOUT": "4", "NCCL_IB_TIMEOUT": "10"}
+    settings = {"THESEUS_HEARTBEAT_TIMEOUT": "4", "NCCL_IB_TIMEOUT": "10"}
     assert on_hgx_hosts(newest, "sum_with_a_dead_card", tmp_path, settings) == [[REMOTE_ERROR, 0]] * 2
-    assert re.search("WARN.*no NIC can copy.*rxe0_0.*NCCL_NET_GDR_LEVEL.*NCCL_IB_HCA", log_in(tmp_path))
+    assert re.search("WARN.*no NIC can copy.*rxe0_0.*NCCL_IB_HCA", log_in(tmp_path))
 
 
 def test_nccl_fuses_the_ports_of_a_card(newest, tmp_path):
@@ -221,11 +212,10 @@ def test_verbs_on_the_testbed_leave_a_faulty_nic_and_return(newest, tmp_path):
     with Cluster(newest, 2, 2, "20mbit", verbs=True) as job:
         job.start("real_nccl.over_plugin.sums_on_the_testbed", STOCK, settings, own_nics=False)
         assert any(0.45 < share(job) < 0.55 for _ in range(10))
-        for change, faulty, healthy in ((job.bed.cap, 0.1, 1), (job.bed.set_link, False, True)):
-            change(1, 1, faulty)
+        for speed in (0.1, 0):
+            job.bed.cap(1, 1, speed)
             assert any(share(job) < 0.2 for _ in range(10))
-            change(1, 1, healthy)
+            job.bed.cap(1, 1, 1)
             assert any(share(job) > 0.45 for _ in range(30))
         (job.folder / "stop").touch()
-        # Only the GPU whose NIC was down has needed a far one.
-        assert [torn > 0 for torn in job.results()] == [False, False, False, True]
+        assert job.results() == [0] * 4, "a far NIC has written to a GPU"

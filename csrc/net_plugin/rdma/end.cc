@@ -15,6 +15,7 @@ namespace theseus::nccl_net {
 namespace {
 
 constexpr double kTurnSeconds = 0.05;
+constexpr uint32_t kSegmentFrame = 16;
 constexpr uint64_t kStagingRetryNs = 1'000'000'000;
 
 // All ends share a timer, since the loop looks at every timer whenever it wakes. From any thread.
@@ -80,26 +81,50 @@ Status RdmaEnd::open() {
   };
   const std::lock_guard lock(mutex_);
   EventLoop& loop = service_->loop();
-  turn_ = EndTurns::get().add(loop, [with_end] {
-    with_end([](RdmaEnd& self) {
-      self.on_turn(now_ns());
-      self.warn_of_staging();
-    });
-  });
-  control_->listen([&loop, with_end, rank](const std::optional<Frame>& frame) {
-    loop.post([with_end, rank, frame] {
-      with_end([&](RdmaEnd& self) {
-        if (!frame.has_value()) return self.fail(rank == kSender ? receiver_has_left() : sender_has_left());
-        WireReader in(frame->payload);
-        if (!self.on_signal(static_cast<Signal>(frame->type), in)) self.fail(malformed());
-      });
-    });
+  turn_ = EndTurns::get().add(loop, [with_end] { with_end([](RdmaEnd& self) { self.turn(); }); });
+  control_->listen([&loop, with_end](const std::optional<Frame>& frame) {
+    loop.post([with_end, frame] { with_end([&](RdmaEnd& self) { self.take_segment(frame); }); });
   });
   on_open();
   return {};
 }
 
+void RdmaEnd::turn() {
+  collect_mail();
+  take_signals();
+  if (status_.ok()) on_turn(now_ns());
+  warn_of_staging();
+  // Without a lane, only a new socket of the session could bring one.
+  if (status_.ok() && control_->is_silent() && !has_working_lane()) {
+    if (const Status left = descriptors_.check(); !left.ok()) fail(left);
+  }
+  if (!status_.ok()) return;
+  if (wants_spares_) want_spares();
+  if (signals_.needs_mail(control_->is_silent())) send_mail();
+}
+
+void RdmaEnd::signal(Signal signal, std::string_view payload) {
+  control_->send(kSegmentFrame, signals_.add(signal, payload));
+}
+
+void RdmaEnd::take_segment(const std::optional<Frame>& frame) {
+  if (!frame.has_value()) return fail(control_->rank() == kSender ? receiver_has_left() : sender_has_left());
+  if (!signals_.take(frame->payload)) return fail(malformed());
+  take_signals();
+  if (std::optional<std::string> segment = signals_.confirmation()) control_->send(kSegmentFrame, std::move(*segment));
+}
+
+void RdmaEnd::take_signals() {
+  while (status_.ok()) {
+    const std::optional<Frame> frame = signals_.next();
+    if (!frame.has_value()) return;
+    WireReader in(frame->payload);
+    if (!on_signal(static_cast<Signal>(frame->type), in)) fail(malformed());
+  }
+}
+
 void RdmaEnd::close() {
+  forget_spares();
   const std::lock_guard lock(mutex_);
   fail(Status::usage("it was closed"));
   staging_ = nullptr;
@@ -115,30 +140,43 @@ void RdmaEnd::fail(const Status& why) {
 }
 
 Result<void*> RdmaEnd::register_memory(const Memory& memory) {
-  Result<std::unique_ptr<Region>> region = registry_->add(memory, ports_);
+  Result<std::unique_ptr<Region>> region = std::unique_ptr<Region>();
+  insist([&] { return (region = registry_->add(memory, ports_)).status(); });
   if (!region.ok()) return region.status();
   const std::lock_guard lock(mutex_);
   if ((*region)->staged != 0 && !claim_.has_value()) claim_.emplace();
+  if ((*region)->spare != 0) regions_[(*region)->id = ++last_region_] = region->get();
+  for_paths((*region)->spare, [&](size_t path) { (*region)->keys[path] = last_region_; });
   return region->release();
 }
 
 void RdmaEnd::deregister_memory(void* region) {
   const std::unique_ptr<Region> own(static_cast<Region*>(region));
-  const std::lock_guard lock(mutex_);
   if (own == nullptr) return;
+  const std::lock_guard of_spares(spares_mutex());
+  const std::lock_guard lock(mutex_);
   if (status_.ok()) on_deregister(*own);
+  regions_.erase(own->id);
+  if (std::exchange(own->spared, 0) != 0 && status_.ok()) on_spared(*own);
   // Copies outlast a failure, so that what a sender has left behind arrives.
   if (staging_ != nullptr && staging_->is_copying(*own)) staging_ = nullptr;
 }
 
 Result<const Region*> RdmaEnd::region_of(const Buffer& buffer, std::unique_ptr<Region>& own) {
-  Result<std::unique_ptr<Region>> made = registry_->add({buffer.data, buffer.bytes}, ports_);
+  Result<std::unique_ptr<Region>> made = registry_->add({buffer.data, buffer.bytes}, ports_, /*is_brief=*/true);
   if (!made.ok()) return made.status();
   own = std::move(*made);
   return own.get();
 }
 
-Result<LaneQueues> RdmaEnd::make_queues(size_t path, std::shared_ptr<PieceLog> log) {
+Result<LaneQueues> RdmaEnd::make_queues(size_t path, const std::shared_ptr<PieceLog>& log) {
+  if (!has_path(ports_.own, path)) return try_queues(path, log);
+  Result<LaneQueues> queues = LaneQueues();
+  insist([&] { return (queues = try_queues(path, log)).status(); });
+  return queues;
+}
+
+Result<LaneQueues> RdmaEnd::try_queues(size_t path, const std::shared_ptr<PieceLog>& log) {
   using Access = verbs::Registration::Access;
   const bool sends = control_->rank() == kSender;
   const verbs::Port& port = *ports_.by_path[path];
@@ -151,7 +189,7 @@ Result<LaneQueues> RdmaEnd::make_queues(size_t path, std::shared_ptr<PieceLog> l
     return made.status();
   };
   LaneQueues queues;
-  queues.log = std::move(log);
+  queues.log = log;
   const Access of_data = sends ? Access::Read : Access::RemoteWrite;
   THESEUS_TRY(add(queues.table, table_.get(), sizeof(Table), sends ? Access::OrderedWrite : Access::Read));
   THESEUS_TRY(add(queues.registered_log, queues.log.get(), sizeof(PieceLog), of_data));

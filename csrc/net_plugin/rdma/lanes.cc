@@ -1,6 +1,7 @@
 // How the sender carries out the actions of its QueuePairSet, and what becomes of the pieces of a lane that has
 // stopped.
 #include <algorithm>
+#include <cstddef>
 
 #include "base/clock.h"
 #include "base/env.h"
@@ -68,6 +69,7 @@ void RdmaSender::update_lanes() {
   if (status_.ok()) {
     detours_->set_troubled(pairs_->troubled(), now_ns());
     if (std::exchange(wanted_, detours_->wanted()) != detours_->wanted()) pairs_->want(wanted_, class_);
+    if (detours_->active()) ask_for_spares();
   }
   while (const auto action = pairs_->next_action()) run(*action);
   choose_carriers();
@@ -177,6 +179,30 @@ void RdmaSender::stop_lanes() {
   }
 }
 
+void RdmaSender::stop_detours() {
+  for (Lane& lane : lanes_) {
+    if (!has_path(ports_.own, lane.life.path)) pairs_->stop(lane.life);
+  }
+  update_lanes();
+}
+
+// A write would use up the retries of a lane whose port is down.
+void RdmaSender::send_mail() {
+  for (Lane& lane : lanes_) {
+    verbs::QueuePairSet::Pair& life = lane.life;
+    const bool has_room = lane.mailed <= life.acknowledged && life.posted - life.acknowledged < kLaneWrites;
+    if (life.state != State::Ready || !has_room || !ports_.by_path[life.path]->up()) continue;
+    signals_.write_mail(lane.log->mail);
+    lane.log->at_write(life.posted) = {};
+    lane.mailed = life.posted + 1;
+    const verbs::abi::Segment from{reinterpret_cast<uintptr_t>(&lane.log->mail), sizeof(Mail),
+                                   lane.queues->registered_log->local_key()};
+    const uint64_t to = lane.remote_log.address + offsetof(PieceLog, mail);
+    (void)note_posted(lane, 0,
+                      lane.queues->pair->write({lane.mailed, Immediate::kNoData, from, to, lane.remote_log.key}));
+  }
+}
+
 void RdmaSender::fail_lane(Lane& lane, const Status& why) {
   pairs_->fail(lane.life, why);
   update_lanes();
@@ -221,10 +247,15 @@ bool RdmaSender::on_signal(Signal signal, WireReader& in) {
     case Signal::Stopped: return take_stopped(in);
     case Signal::Offer: return take_offer(in);
     case Signal::Staged: return take_staged(in);
-    case Signal::StandIn: peer_uses_stand_in_ = in.flag(); return in.at_end();
+    case Signal::Ports: down_at_peer_ = in.number<uint8_t>(); return in.at_end();
+    case Signal::Keys: return take_keys(in);
     case Signal::Release: return take_release(in);
     default: return false;
   }
+}
+
+Status RdmaSender::ports_of(size_t path) const {
+  return has_path(down_at_peer_, path) ? Status::remote("the peer's port is down") : ports_.by_path[path]->status();
 }
 
 void RdmaSender::on_turn(uint64_t now) {
@@ -232,9 +263,7 @@ void RdmaSender::on_turn(uint64_t now) {
   poll();
   if (!status_.ok()) return;
   for (size_t index = 0; index < paths_.size(); ++index) {
-    // A queue pair outlives a short loss of its link.
-    const Status port = ports_.by_path[index]->status();
-    if (port.ok() || !has_path(usable_, index) || control_->answers()) pairs_->set_port(index, port);
+    pairs_->set_port(index, ports_of(index));
     Path& path = *paths_[index];
     if (path.meter.backlogged()) path.meter.sample(now, path.bytes_in_flight, 0, false);
   }
@@ -250,6 +279,7 @@ void RdmaSender::on_turn(uint64_t now) {
     if (lane.life.state == State::Stopped && !lane.announced) forget(lane);
   }
   release_unused_staging(step_ns);
+  release_unused_spares();
   check_progress(step_ns);
 }
 
@@ -286,6 +316,7 @@ void RdmaSender::give_up() {
   std::string why = "nothing has arrived for " + std::to_string(stuck_ns_ / 1'000'000'000) +
                     " s (THESEUS_HEARTBEAT_TIMEOUT, NCCL_IB_TIMEOUT)";
   if (const Status here = staging_failure(); !here.ok()) why += "; " + here.message();
+  if (!spare_failure_.ok()) why += "; " + spare_failure_.message();
   if (peer_was_silent_) why += "; the peer does not answer on the control network";
   if (!remote_.failure.empty()) why += "; at the peer, " + remote_.failure;
   for_paths(first_paths(paths_.size()) & ~(usable_ & ~pairs_->troubled()), [&](size_t path) {

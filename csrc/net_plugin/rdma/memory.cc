@@ -3,13 +3,12 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <atomic>
 #include <cstdlib>
 #include <filesystem>
 #include <span>
 
 #include "base/env.h"
-#include "base/notice.h"
+#include "base/log.h"
 
 namespace theseus::nccl_net {
 
@@ -18,20 +17,14 @@ EndPorts EndPorts::of(std::vector<const verbs::Port*> by_path, size_t own_count)
   using verbs::PciDistance;
   EndPorts ports{std::move(by_path), first_paths(own_count), first_paths(own_count)};
   const Result<PciDistance> level = verbs::parse_pci_distance(settings::gdr_level());
-  const PciDistance limit = level.ok() && is_set("NCCL_NET_GDR_LEVEL") ? *level : PciDistance::Sys;
+  const PciDistance limit = std::min(level.ok() ? *level : PciDistance::Pxb, PciDistance::Pxb);
   const std::string own = std::filesystem::path(ports.by_path[0]->pci_folder()).filename();
-  PciDistance nearest = limit;
   for (size_t path = ports.by_path.size(); path-- > own_count;) {
     const verbs::Port* const port = ports.by_path[path];
     const PciDistance distance = own.empty() ? PciDistance::Sys : port->distance_to(own);
     // Across rails, or towards a host with more NICs, a port has several paths.
     const bool is_own = std::ranges::count(std::span(ports.by_path).first(own_count), port) > 0;
-    if (is_own || distance <= std::min(limit, PciDistance::Pxb)) {
-      ports.near |= only_path(path);
-    } else if (distance <= nearest) {
-      nearest = distance;
-      ports.stand_in = only_path(path);
-    }
+    if (is_own || distance <= limit) ports.near |= only_path(path);
   }
   return ports;
 }
@@ -81,28 +74,30 @@ Result<std::shared_ptr<verbs::Registration>> Registry::registration(const Memory
   return shared;
 }
 
-Result<std::unique_ptr<Region>> Registry::add(const Memory& memory, const EndPorts& ports) {
+// NCCL closes a dma-buf after this call, so a GPU's memory has no spare paths.
+Result<std::unique_ptr<Region>> Registry::add(const Memory& memory, const EndPorts& ports, bool is_brief) {
   auto region = std::make_unique<Region>();
-  region->on_gpu = memory.on_gpu;
+  region->memory = memory;
   const PathSet all = first_paths(ports.by_path.size());
   const PathSet allowed = needs_near_nic(memory) ? ports.near : all;
+  const bool has_spares = !needs_near_nic(memory) && !is_brief;
   Status failure;
   for (size_t path = 0; path < ports.by_path.size() && memory.bytes > 0; ++path) {
-    if (!has_path(allowed | ports.stand_in, path)) continue;
+    if (!has_path(has_spares ? ports.own : allowed, path)) continue;
     const Result<std::shared_ptr<verbs::Registration>> made = registration(memory, *ports.by_path[path]);
     if (made.ok()) {
       region->keys[path] = receives_ ? (*made)->remote_key() : (*made)->local_key();
-      region->registered |= only_path(path);
-      region->registrations.push_back(*made);
+      region->direct |= only_path(path);
+      region->registrations[path] = *made;
       continue;
     }
     failure = made.status();
     if (has_path(ports.own, path) && ports.by_path[path]->up()) return failure;
-    static std::atomic<bool> warned{false};
-    if (!warned.exchange(true)) warn_user("a NIC cannot stand in for another: " + failure.message());
+    THESEUS_INFO(kLogNet, "%s", failure.message().c_str());
   }
-  if (region->registered == 0) THESEUS_TRY(failure);
-  region->direct = memory.bytes == 0 ? all : region->registered & allowed;
+  if (memory.bytes == 0) region->direct = all;
+  if (region->direct == 0 && !has_spares) return failure;
+  region->spare = has_spares ? all & ~region->direct : 0;
   region->staged = all & ~allowed;
   return region;
 }

@@ -24,8 +24,7 @@ struct EndPorts {
 
   std::vector<const verbs::Port*> by_path;
   PathSet own = 1;
-  PathSet near = 1;      // no further from the GPU than those
-  PathSet stand_in = 0;  // the nearest of the others, unless the user keeps it from the GPU (staging.h)
+  PathSet near = 1;  // no further from the GPU than those
 };
 
 // Whether a GPU may poll host memory under LL128. Only NVIDIA's Arm processors have the link for that.
@@ -34,11 +33,15 @@ bool may_use_ll128_over_c2c();
 // A buffer as one connection sees it.
 struct Region {
   std::array<uint32_t, kMaxPaths> keys = {};  // the sender's local ones, or the receiver's remote ones
-  PathSet registered = 0;                     // the paths that have one
-  PathSet direct = 0;                         // those whose lanes may access it
+  PathSet direct = 0;                         // the paths that have one
   PathSet staged = 0;                         // those whose lanes go through pinned memory
-  bool on_gpu = false;
-  std::vector<std::shared_ptr<verbs::Registration>> registrations;
+  PathSet spare = 0;   // those that register it for a detour only, since each registration counts as locked memory
+  PathSet spared = 0;  // those of them that have now
+  uint32_t id = 0;     // if it has spare paths
+  Memory memory;
+  std::array<std::shared_ptr<verbs::Registration>, kMaxPaths> registrations;  // by path
+
+  PathSet reach() const { return direct | spared; }
 };
 
 // Thread-safe.
@@ -47,12 +50,12 @@ class Registry {
   explicit Registry(bool receives) : receives_(receives) {}
 
   Result<verbs::Domain> domain(const verbs::Port& port);
-  // With each port that may come to access it. Only the own ones must succeed, while they are up.
-  Result<std::unique_ptr<Region>> add(const Memory& memory, const EndPorts& ports);
+  // Only the own ports must succeed, while they are up. `is_brief`: it lasts for one request, and has no spare paths.
+  Result<std::unique_ptr<Region>> add(const Memory& memory, const EndPorts& ports, bool is_brief = false);
+  Result<std::shared_ptr<verbs::Registration>> registration(const Memory& memory, const verbs::Port& port);
 
  private:
   bool needs_near_nic(const Memory& memory) const { return memory.on_gpu || (receives_ && may_use_ll128_over_c2c()); }
-  Result<std::shared_ptr<verbs::Registration>> registration(const Memory& memory, const verbs::Port& port);
 
   const bool receives_;
   std::mutex mutex_;

@@ -1,13 +1,15 @@
 // What the two ends of a connection over RDMA share.
 //
-// The receiver leads. For each buffer it writes an Offer into the sender's table, with a key for every path. The sender
-// writes the message into that buffer, with its slot and length as the immediate value. On a detour (detours.h), or if
-// it is very long, a message goes in pieces. Each is followed by a second write, of the Piece that describes it.
+// The receiver leads. For each buffer it writes an Offer into the sender's table, with a key for its own paths. The
+// sender writes the message into that buffer, with its slot and length as the immediate value. On a detour (detours.h),
+// or if it is very long, a message goes in pieces. Each is followed by a second write, of the Piece that describes it.
+//
+// Host memory is registered with the other NICs only during a detour, and their keys come as signals (spare_keys.cc).
 //
 // A piece that a far NIC brings for a GPU goes to a slot of pinned memory instead (staging.h). When the receiver has
 // copied it on, it releases the slot by writing the piece's ticket into the sender's table.
 //
-// A *lane* is a queue pair. Lanes are opened and stopped over the control session, which loses nothing. A piece is
+// A *lane* is a queue pair. Lanes are opened and stopped by signals (signals.h), which are never lost. A piece is
 // repeated only after both ends have destroyed its lane, and only if the receiver has not counted it. So no write can
 // reach a buffer after its receive is done.
 #pragma once
@@ -23,16 +25,18 @@
 namespace theseus::nccl_net {
 
 enum class Signal : uint32_t {
-  Open = 16,  // sender: lane, path, FabricClass, the table's address and key, PairAddress
-  Stop,       // sender: lane, which is destroyed; its acknowledged writes; the Pieces of the last of them
-  Opened,     // receiver: lane, the RemoteMemory of its PieceLog and for padding, PairAddress
-  Stopped,    // receiver: lane, which is destroyed; its writes that have arrived; why, if it has failed
-  Offer,      // receiver: an Offer for which it has no lane
-  Stage,      // sender: asks for staging memory
-  Staged,     // receiver: why there is none yet; or no text, its address, the bytes of a slot, its paths and their keys
-  Release,    // receiver: a slot and a ticket for which it has no lane
-  Unstage,    // sender: it no longer needs that memory
-  StandIn,    // receiver: whether a far NIC makes its copies
+  Open,     // sender: lane, path, FabricClass, the table's address and key, PairAddress
+  Stop,     // sender: lane, which is destroyed; its acknowledged writes; the Pieces of the last of them
+  Opened,   // receiver: lane, the RemoteMemory of its PieceLog and for padding, PairAddress
+  Stopped,  // receiver: lane, which is destroyed; its writes that have arrived; why, if it has failed
+  Offer,    // receiver: an Offer for which it has no lane
+  Stage,    // sender: asks for staging memory
+  Staged,   // receiver: why there is none yet; or no text, its address, the bytes of a slot, its paths and their keys
+  Release,  // receiver: a slot and a ticket for which it has no lane
+  Unstage,  // sender: it no longer needs that memory
+  Ports,    // receiver: the paths whose ports are down
+  Spare,    // sender: whether it needs keys for the spare paths
+  Keys,     // receiver: a region's id, the paths that have keys now, and those
 };
 
 // NCCL has at most 32 receives in flight. Messages are numbered by their offers, and have the slot of that number.
@@ -68,7 +72,8 @@ struct alignas(64) Offer {
   int32_t tag;
   uint64_t address;
   uint32_t capacity;
-  uint16_t group;  // the buffers of its receive
+  uint8_t group;   // the buffers of its receive
+  uint8_t spare;   // the paths that get a key for a detour; `keys` has the region's id for them
   uint8_t direct;  // the paths that have a key
   uint8_t staged;  // those that need staging memory
   std::array<uint32_t, kMaxPaths> keys;
@@ -84,10 +89,18 @@ struct alignas(64) Offer {
 };
 static_assert(sizeof(Offer) == 64);
 
+// A segment of signals. Like an Offer, it counts only if its checksum is right.
+struct Mail {
+  uint64_t checksum = 0;
+  uint64_t bytes = 0;
+  std::array<char, 2032> segment = {};
+};
+
 // Whole pages, since a peer may write all that is registered.
 struct alignas(4096) Table {
   std::array<Offer, kSlots> offers;
   std::array<uint32_t, kStagingSlots> releases;
+  Mail mail;
 };
 
 // What one write carries. Without data it is padding, or a *probe* that only shows that its lane works.
@@ -113,6 +126,7 @@ static_assert(sizeof(Piece) == 24);
 struct alignas(4096) PieceLog {
   static constexpr size_t kEntries = std::bit_ceil(kLaneWrites + kLaneReceives + 1);
   std::array<Piece, kEntries> entries;
+  Mail mail;
 
   Piece& at_write(uint64_t write) { return entries[write % kEntries]; }
 };

@@ -44,7 +44,8 @@ Result<Request*> RdmaReceiver::post(std::span<const Buffer> buffers) {
              buffer.tag,
              reinterpret_cast<uintptr_t>(buffer.data),
              static_cast<uint32_t>(std::min(buffer.bytes, kMaxMessageBytes)),
-             static_cast<uint16_t>(count),
+             static_cast<uint8_t>(count),
+             static_cast<uint8_t>(region->spare),
              static_cast<uint8_t>(region->direct),
              static_cast<uint8_t>(region->staged),
              region->keys,
@@ -86,7 +87,7 @@ uint32_t RdmaReceiver::write_table(Lane* lane, const void* entry, uint32_t bytes
                                  .to = lane->table.address + (from - reinterpret_cast<uintptr_t>(table_.get())),
                                  .remote_key = lane->table.key,
                                  .notifies = false,
-                                 .signalled = lane->offers % kOffersPerCompletion == 0,
+                                 .signalled = lane->offers % kOffersPerCompletion == 0 || entry == &table_->mail,
                                  .is_inline = inlines_ && bytes <= sizeof(Offer)});
   if (!posted.ok()) stop(*lane, posted);
   return lane->id;
@@ -130,7 +131,7 @@ Result<bool> RdmaReceiver::test(Request& request, int* sizes) {
 // One read covers all that its NIC has written to the GPU.
 Result<Request*> RdmaReceiver::flush(std::span<const Buffer> buffers) {
   const auto on_gpu = std::ranges::find_if(buffers, [](const Buffer& buffer) {
-    return buffer.bytes > 0 && buffer.region != nullptr && static_cast<const Region*>(buffer.region)->on_gpu;
+    return buffer.bytes > 0 && buffer.region != nullptr && static_cast<const Region*>(buffer.region)->memory.on_gpu;
   });
   if (on_gpu == buffers.end() || flushes_are_off_) return nullptr;
   const std::lock_guard lock(mutex_);
@@ -214,12 +215,47 @@ void RdmaReceiver::stop_lanes() {
 
 void RdmaReceiver::on_turn(uint64_t /*now*/) {
   poll();
-  for (Lane& lane : lanes_) {
-    const verbs::Port& port = *ports_.by_path[lane.path];
-    if (lane.queues != nullptr && !port.up() && control_->answers()) stop(lane, port.address().status());
+  PathSet down = 0;
+  for (size_t path = 0; path < ports_.by_path.size(); ++path) down |= ports_.by_path[path]->up() ? 0 : only_path(path);
+  // The sender decides whether a lane is given up.
+  if (std::exchange(down_, down) != down) signal(Signal::Ports, WireWriter().number(static_cast<uint8_t>(down)).take());
+  for (const Lane& lane : lanes_) {
     if (lane.stopped) check_sender(lane);
   }
   check_signalled_offers();
+}
+
+bool RdmaReceiver::has_working_lane() const {
+  return std::ranges::any_of(lanes_, [](const Lane& lane) { return lane.queues != nullptr && lane.arrived > 0; });
+}
+
+void RdmaReceiver::collect_mail() {
+  for (const Lane& lane : lanes_) {
+    if (lane.queues != nullptr) signals_.take_mail(lane.queues->log->mail);
+  }
+}
+
+// A write would use up the retries of a lane whose port is down.
+void RdmaReceiver::send_mail() {
+  signals_.write_mail(table_->mail);
+  for (Lane& lane : lanes_) {
+    if (lane.queues == nullptr || lane.arrived == 0 || lane.mailed > lane.offers_done || has_path(down_, lane.path))
+      continue;
+    if (write_table(&lane, &table_->mail, sizeof(Mail)) != 0) lane.mailed = lane.offers;
+  }
+}
+
+void RdmaReceiver::on_spared(const Region& region) {
+  WireWriter out;
+  out.number(region.id).number(static_cast<uint8_t>(region.spared));
+  for_paths(region.spared, [&](size_t path) { out.number(region.registrations[path]->remote_key()); });
+  signal(Signal::Keys, out.take());
+}
+
+void RdmaReceiver::stop_detours() {
+  for (Lane& lane : lanes_) {
+    if (lane.queues != nullptr && !has_path(ports_.own, lane.path)) stop(lane, poll(lane));
+  }
 }
 
 bool RdmaReceiver::has_open_offer(uint32_t lane) const {
@@ -264,6 +300,7 @@ bool RdmaReceiver::on_signal(Signal signal, WireReader& in) {
     case Signal::Stop: return take_stop(in);
     case Signal::Stage: return owes_staging_ = in.at_end();
     case Signal::Unstage: return take_unstage(in);
+    case Signal::Spare: in.flag() ? want_spares() : release_spares(); return in.at_end();
     default: return false;
   }
 }

@@ -45,6 +45,7 @@ class RdmaReceiver final : public RdmaEnd {
     uint64_t arrived = 0;  // writes
     uint64_t offers = 0;   // writes posted
     uint64_t offers_done = 0;
+    uint64_t mailed = 0;  // the offers up to its latest mail
   };
   struct Staged {
     Piece piece;
@@ -55,6 +56,11 @@ class RdmaReceiver final : public RdmaEnd {
   bool on_signal(Signal signal, WireReader& in) override;
   void on_turn(uint64_t now) override;
   void on_deregister(const Region& region) override;
+  bool has_working_lane() const override;
+  void collect_mail() override;
+  void send_mail() override;
+  void on_spared(const Region& region) override;
+  void stop_detours() override;
   void stop_lanes() override;
   bool take_open(WireReader& in);
   bool take_stop(WireReader& in);
@@ -90,7 +96,7 @@ class RdmaReceiver final : public RdmaEnd {
   std::array<Staged, kStagingSlots> staged_;
   bool owes_staging_ = false;         // the sender has asked for it
   bool has_refused_staging_ = false;  // since then
-  bool uses_stand_in_ = false;        // as the sender knows it
+  PathSet down_ = 0;                  // as the sender knows it
   Flushes flushes_;
   std::list<Flush> flushing_, flushed_;  // the latter are for reuse
 };

@@ -43,8 +43,6 @@ void RdmaReceiver::poll_staging() {
     staging_ = nullptr;
     return;
   }
-  if (std::exchange(uses_stand_in_, staging_->uses_stand_in()) != staging_->uses_stand_in())
-    signal(Signal::StandIn, WireWriter().number(uses_stand_in_).take());
   flushes_.note_writes(copied->unflushed);
   for_slots(copied->slots, [this](uint32_t slot) {
     count_placed(staged_[slot].piece);

@@ -125,6 +125,10 @@ bool RdmaSender::send_on(size_t index, const Piece& piece) {
                     {send.address + piece.offset, piece.bytes, send.region->keys[index]},
                     offer.address + piece.offset,
                     offer.keys[index]};
+  if (has_path(send.region->spared, index)) [[unlikely]]
+    data.from.key = send.region->registrations[index]->local_key();
+  if (has_path(offer.spare, index)) [[unlikely]]
+    data.remote_key = spare_keys_of(offer).keys[index];
   if (piece.from_staging != 0)
     data.from = {staging_->address(piece.staging_slot), piece.bytes, staging_->registration(index).local_key()};
   if (piece.to_staging != 0) {
@@ -260,6 +264,36 @@ bool RdmaSender::take_offer(WireReader& in) {
   std::memcpy(&offer, in.raw(sizeof offer).data(), sizeof offer);
   if (offer.number - next_ < kSlots) table_->offers[offer.number % kSlots] = offer;
   return true;
+}
+
+const RdmaSender::SpareKeys& RdmaSender::spare_keys_of(const Offer& offer) const {
+  static constexpr SpareKeys kNone{0, {}};
+  const auto found = offer.spare == 0 ? spare_keys_.end() : spare_keys_.find(offer.keys[lowest_path(offer.spare)]);
+  return found == spare_keys_.end() ? kNone : found->second;
+}
+
+void RdmaSender::ask_for_spares() {
+  if (wants_spares_) return;
+  want_spares();
+  signal(Signal::Spare, WireWriter().number(true).take());
+}
+
+// A lane that is no longer listed is destroyed at both ends.
+void RdmaSender::release_unused_spares() {
+  const auto is_detour = [this](const Lane& lane) { return !has_path(ports_.own, lane.life.path); };
+  if (!wants_spares_ || detours_->active() || !waiting_.empty() || std::ranges::any_of(lanes_, is_detour)) return;
+  release_spares();
+  for (auto& [id, known] : spare_keys_) known.paths &= ports_.own;
+  signal(Signal::Spare, WireWriter().number(false).take());
+}
+
+bool RdmaSender::take_keys(WireReader& in) {
+  const auto id = in.number<uint32_t>();
+  SpareKeys& known = spare_keys_[id];
+  known.paths = in.number<uint8_t>();
+  for_paths(known.paths, [&](size_t path) { known.keys[path] = in.number<uint32_t>(); });
+  if (known.paths == 0) spare_keys_.erase(id);
+  return in.at_end();
 }
 
 // NCCL does this when it aborts.

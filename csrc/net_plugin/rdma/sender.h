@@ -5,6 +5,7 @@
 #include <array>
 #include <deque>
 #include <list>
+#include <map>
 #include <memory>
 #include <optional>
 #include <vector>
@@ -52,6 +53,7 @@ class RdmaSender final : public RdmaEnd {
     bool announced = false;  // to the receiver
     RemoteMemory remote_log = {};
     RemoteMemory remote_padding = {};
+    uint64_t mailed = 0;  // the writes up to its latest mail
   };
   struct Path {
     explicit Path(FlowCounters& flow) : meter(flow) {}
@@ -61,6 +63,10 @@ class RdmaSender final : public RdmaEnd {
     uint64_t bytes_in_flight = 0;  // without padding
     FlowMeter meter;
     bool suspect = false;  // as its flow counts it
+  };
+  struct SpareKeys {
+    PathSet paths = 0;
+    std::array<uint32_t, kMaxPaths> keys = {};
   };
   struct RemoteStaging {
     uint64_t address = 0;
@@ -85,6 +91,11 @@ class RdmaSender final : public RdmaEnd {
   void acknowledge(Lane& lane, uint64_t writes);
   void measure(size_t index, uint64_t now, bool is_watched);
   bool take_offer(WireReader& in);
+  const SpareKeys& spare_keys_of(const Offer& offer) const;
+  PathSet reach_of(const Offer& offer) const { return offer.direct | spare_keys_of(offer).paths; }
+  void ask_for_spares();
+  void release_unused_spares();
+  bool take_keys(WireReader& in);
   void on_deregister(const Region& region) override;
 
   // sender_staging.cc
@@ -102,7 +113,12 @@ class RdmaSender final : public RdmaEnd {
   void on_open() override;
   bool on_signal(Signal signal, WireReader& in) override;
   void on_turn(uint64_t now) override;
+  bool has_working_lane() const override { return usable_ != 0; }
+  void collect_mail() override { signals_.take_mail(table_->mail); }
+  void send_mail() override;
+  void stop_detours() override;
   void stop_lanes() override;
+  Status ports_of(size_t path) const;
   Lane* lane_of(uint32_t id);
   void follow_priority();
   void update_lanes();
@@ -139,8 +155,9 @@ class RdmaSender final : public RdmaEnd {
   uint64_t longest_single_write_ = UINT64_MAX;  // for adaptive routing, a longer message's notification is separate
   bool splits_ = false;                         // NCCL_IB_SPLIT_DATA_ON_QPS
 
+  PathSet down_at_peer_ = 0;
+  std::map<uint32_t, SpareKeys> spare_keys_;  // the receiver's, by the ids of its regions
   RemoteStaging remote_;
-  bool peer_uses_stand_in_ = false;
   std::array<Part, kStagingSlots> staged_;
   SlotSet unacknowledged_slots_ = 0;
   SlotSet unreleased_slots_ = 0;  // by the receiver

@@ -18,24 +18,25 @@ PathSet RdmaSender::paths_for(const Piece& piece) {
   if (piece.message_bytes == 0) return usable_ & (detours_->active() ? usable_ : detours_->own());
   const Region& region = *sends_[piece.slot()].region;
   const Offer& offer = table_->offers[piece.slot()];
-  PathSet here = region.direct, there = offer.direct;
-  if (!detours_->active()) return usable_ & here & there & detours_->own();
-  // A far NIC may not reach the GPU at all, so that is risked only where nothing else is left.
-  const bool may_use_stand_in = (here & there & wanted_ & ~pairs_->troubled()) == 0;
+  PathSet here = region.reach(), there = reach_of(offer);
+  if (!detours_->active()) {
+    if ((here & there & detours_->own()) == 0) ask_for_spares();
+    return usable_ & here & there & detours_->own();
+  }
   if (region.staged != 0) {
     want_staging();
-    if (staging_works() && (may_use_stand_in || !staging_->uses_stand_in())) here |= region.staged & staging_->paths();
+    if (staging_works()) here |= region.staged & staging_->paths();
   }
   if (offer.staged != 0) {
     if (!std::exchange(remote_.requested, true)) signal(Signal::Stage, {});
-    if (may_use_stand_in || !peer_uses_stand_in_) there |= offer.staged & remote_.paths;
+    there |= offer.staged & remote_.paths;
   }
   return usable_ & here & there;
 }
 
 bool RdmaSender::is_direct(const Part& part) const {
   const uint32_t slot = part.piece.slot();
-  return part.piece.bytes == 0 || has_path(sends_[slot].region->direct & table_->offers[slot].direct, part.path);
+  return part.piece.bytes == 0 || has_path(sends_[slot].region->reach() & reach_of(table_->offers[slot]), part.path);
 }
 
 // Shortens `part` to what a slot holds. False if none is free.
@@ -45,8 +46,8 @@ bool RdmaSender::stage(Part& part) {
   Piece& piece = part.piece;
   const Send& send = sends_[piece.slot()];
   piece.staging_slot = static_cast<uint8_t>(slot);
-  piece.from_staging = has_path(send.region->direct, part.path) ? 0 : 1;
-  piece.to_staging = has_path(table_->offers[piece.slot()].direct, part.path) ? 0 : 1;
+  piece.from_staging = has_path(send.region->reach(), part.path) ? 0 : 1;
+  piece.to_staging = has_path(reach_of(table_->offers[piece.slot()]), part.path) ? 0 : 1;
   unacknowledged_slots_ |= only_slot(slot);
   if (piece.to_staging != 0) {
     piece.bytes = std::min(piece.bytes, remote_.slot_bytes);
@@ -84,7 +85,10 @@ void RdmaSender::poll_staging(uint64_t now) {
   const Result<Staging::Finished> copied = staging_->poll(now);
   if (!copied.ok()) return fail(copied.status());
   for_slots(copied->slots, [this](uint32_t slot) {
-    if (!send_on(staged_[slot].path, staged_[slot].piece)) take_back(staged_[slot].piece);
+    const Part& part = staged_[slot];
+    // The receiver may have withdrawn its key meanwhile.
+    const bool has_key = part.piece.to_staging != 0 || has_path(reach_of(table_->offers[part.piece.slot()]), part.path);
+    if (!has_key || !send_on(part.path, part.piece)) take_back(part.piece);
   });
 }
 

@@ -1,7 +1,6 @@
 #include "net_plugin/rdma/staging.h"
 
 #include <algorithm>
-#include <cstring>
 #include <utility>
 
 #include "base/clock.h"
@@ -13,31 +12,14 @@ namespace {
 
 constexpr uint64_t kStagingTickNs = 40'000'000;
 constexpr uint32_t kLoopbackRequests = 8 * kStagingSlots;
-// A probe's number. The line that follows the slots takes what flushes read.
-constexpr uint32_t kAfterSlots = kStagingSlots;
-// The id of a read is its slot.
+constexpr uint32_t kProbeSlot = kStagingSlots;
 constexpr uint64_t kLoopbackWriteId = UINT64_MAX - 1;
-
-// NCCL does not tell the protocol. But all lines of a message of LL128 end with the same flag, which counts from 1.
-bool may_be_ll128(const uint8_t* data, size_t bytes) {
-  if (bytes < kLineBytes) return false;
-  uint64_t first = 0, last = 0;
-  std::memcpy(&first, data + kLineBytes - sizeof first, sizeof first);
-  std::memcpy(&last, data + bytes / kLineBytes * kLineBytes - sizeof last, sizeof last);
-  return first == last && first != 0;
-}
-
-void invert_flags(uint8_t* data, size_t bytes) {
-  for (size_t end = kLineBytes; end <= bytes; end += kLineBytes) {
-    for (size_t at = end - sizeof(uint64_t); at < end; ++at) data[at] ^= 0xff;
-  }
-}
 
 }  // namespace
 
 Staging::Staging(std::unique_ptr<PinnedBuffer> memory, const EndPorts& ports, bool to_gpu)
     : memory_(std::move(memory)),
-      slot_bytes_(static_cast<uint32_t>((memory_->size() / kLineBytes - 1) / kStagingSlots * kLineBytes)),
+      slot_bytes_(static_cast<uint32_t>(memory_->size() / kLineBytes / kStagingSlots * kLineBytes)),
       ports_(ports),
       to_gpu_(to_gpu),
       pairs_({.paths = ports.by_path.size()}, now_ns()) {}
@@ -62,19 +44,13 @@ Result<std::unique_ptr<Staging>> Staging::make(Registry& registry, const EndPort
   return staging;
 }
 
-// The stand-in serves only while all near NICs have failed.
-PathSet Staging::wanted() const {
-  return ports_.near | ((ports_.near & ~pairs_.troubled()) == 0 ? ports_.stand_in : 0);
-}
-
 Status Staging::why_not() const {
   std::string why = "no NIC can copy between the GPU and host memory, as a safe detour needs";
-  for_paths(ports_.near | ports_.stand_in, [&](size_t path) {
+  for_paths(ports_.near, [&](size_t path) {
     const Status& failure = pairs_.failure(path);
     why +=
-        "; " + ports_.by_path[path]->name() + ": " + (failure.ok() ? "it does not reach the GPU" : failure.message());
+        "; " + ports_.by_path[path]->name() + ": " + (failure.ok() ? "it does not write to itself" : failure.message());
   });
-  if (ports_.stand_in == 0) why += "; NCCL_NET_GDR_LEVEL keeps the other NICs from the GPU";
   return Status::remote(why + "; repair the NIC, or leave it out with NCCL_IB_HCA");
 }
 
@@ -87,7 +63,7 @@ void Staging::run_actions() {
       status = open(*life);
     } else if (action->kind == Kind::Probe) {
       ++life->posted;
-      status = loopbacks_.at(life->id).pair->write({kLoopbackWriteId, kAfterSlots});
+      status = loopbacks_.at(life->id).pair->write({kLoopbackWriteId, kProbeSlot});
     } else if (action->kind == Kind::Destroy) {
       if (const auto destroyed = loopbacks_.extract(action->pair)) waiting_ |= destroyed.mapped().slots;
       pairs_.forget(action->pair);
@@ -113,7 +89,7 @@ Status Staging::open(Pair& life) {
 }
 
 void Staging::copy(uint32_t slot, uint64_t gpu_address, uint32_t bytes, const Region& region) {
-  copies_[slot] = {gpu_address, bytes, &region, to_gpu_ && may_be_ll128(data(slot), bytes)};
+  copies_[slot] = {gpu_address, bytes, &region};
   copying_ |= only_slot(slot);
   waiting_ |= only_slot(slot);
   start_waiting();
@@ -126,26 +102,24 @@ bool Staging::is_copying(const Region& region) const {
 }
 
 void Staging::start_waiting() {
-  const PathSet allowed = wanted();
+  const PathSet sound = pairs_.ready() & ~pairs_.troubled();
   for (auto& each : loopbacks_) {
     Loopback& loopback = each.second;
     Pair& life = *loopback.life;
     for_slots(waiting_, [&](uint32_t slot) {
       if (life.state != verbs::QueuePairSet::State::Ready) return;
-      if (!has_path(allowed & copies_[slot].region->registered, life.path)) return;
+      if (!has_path(sound & copies_[slot].region->direct, life.path)) return;
       waiting_ &= ~only_slot(slot);
       loopback.slots |= only_slot(slot);
-      const bool inverted = copies_[slot].has_flags && !has_path(ports_.near, life.path);
-      const Status posted = post(loopback, slot, inverted);
+      const Status posted = post(loopback, slot);
       if (!posted.ok()) pairs_.fail(life, posted);
     });
   }
   run_actions();
 }
 
-Status Staging::post(Loopback& loopback, uint32_t slot, bool inverted) {
-  Copy& copy = copies_[slot];
-  if (std::exchange(copy.inverted, inverted) != inverted) invert_flags(data(slot), copy.bytes);
+Status Staging::post(Loopback& loopback, uint32_t slot) {
+  const Copy& copy = copies_[slot];
   const size_t path = loopback.life->path;
   const uint32_t gpu_key = copy.region->keys[path];
   const verbs::Registration& host = registration(path);
@@ -155,14 +129,7 @@ Status Staging::post(Loopback& loopback, uint32_t slot, bool inverted) {
   if (!to_gpu_)
     return pair.write(
         {kLoopbackWriteId, slot, {copy.gpu_address, copy.bytes, gpu_key}, address(slot), host.remote_key()});
-  const bool is_near = has_path(ports_.near, path);
-  THESEUS_TRY(pair.write({kLoopbackWriteId,
-                          slot,
-                          {address(slot), copy.bytes, host.local_key()},
-                          copy.gpu_address,
-                          gpu_key,
-                          /*notifies=*/is_near}));
-  return is_near ? Status() : pair.read(slot, {address(kAfterSlots), 1, host.local_key()}, copy.gpu_address, gpu_key);
+  return pair.write({kLoopbackWriteId, slot, {address(slot), copy.bytes, host.local_key()}, copy.gpu_address, gpu_key});
 }
 
 // A write counts by the completion of its receive, since that of its sender may come before the data is in memory.
@@ -171,18 +138,15 @@ Status Staging::take_completions(Loopback& loopback, Finished& finished) {
   for (const verbs::abi::Completion& completion : loopback.completions->poll(room)) {
     if (completion.status != 0) return verbs::failure_of(completion);
     if (completion.id == kLoopbackWriteId) continue;
-    const bool is_read = completion.id != kReceiveId;
-    const auto slot = is_read ? static_cast<uint32_t>(completion.id) : verbs::immediate_of(completion);
+    const uint32_t slot = verbs::immediate_of(completion);
     ++loopback.life->acknowledged;
-    if (!is_read) THESEUS_TRY(loopback.pair->post_receives(1));
-    if (slot == kAfterSlots) {
+    THESEUS_TRY(loopback.pair->post_receives(1));
+    if (slot == kProbeSlot) {
       pairs_.drained(*loopback.life);
-    } else if (copies_[slot].inverted) {
-      THESEUS_TRY(post(loopback, slot, /*inverted=*/false));
     } else {
       loopback.slots &= ~only_slot(slot);
       finished.slots |= only_slot(slot);
-      if (!is_read) finished.unflushed |= only_path(loopback.life->path);
+      finished.unflushed |= only_path(loopback.life->path);
     }
   }
   return {};
@@ -204,10 +168,9 @@ Result<Staging::Finished> Staging::poll(uint64_t now) {
 
 Status Staging::tick(uint64_t now) {
   tick_at_ns_ = now + kStagingTickNs;
-  for_paths(ports_.near | ports_.stand_in,
-            [this](size_t path) { pairs_.set_port(path, ports_.by_path[path]->status()); });
+  for_paths(ports_.near, [this](size_t path) { pairs_.set_port(path, ports_.by_path[path]->status()); });
   pairs_.tick(now, {});
-  pairs_.want(wanted(), verbs::class_of({}));
+  pairs_.want(ports_.near, verbs::class_of({}));
   run_actions();
   // Ticks are counted, so that a pause of the process is not.
   stuck_ns_ += kStagingTickNs;

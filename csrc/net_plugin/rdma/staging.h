@@ -4,10 +4,6 @@
 // in any order, and the GPU takes the line as soon as it sees the flag at its end. So far NICs access only these slots,
 // and a near NIC copies between them and the GPU, over a queue pair that is connected to itself. CUDA cannot make the
 // copy, since it might queue behind the kernel that waits for it.
-//
-// If no near NIC can copy, one far NIC stands in. It flushes after each write to the GPU. What may be LL128, it writes
-// twice: first with the flags inverted, and then as they are. The second write changes only flags, so its order does
-// not matter. Under LL those 8 bytes hold data and its flag, and NCCL relies on every path to keep them together.
 #pragma once
 
 #include <array>
@@ -36,10 +32,9 @@ class Staging {
   const verbs::Registration& registration(size_t path) const { return *registrations_[path]; }
 
   // Whether a NIC has shown that it can copy.
-  bool ready() const { return (wanted() & pairs_.ready() & ~pairs_.troubled()) != 0; }
-  bool uses_stand_in() const { return (wanted() & ports_.stand_in) != 0; }
-  // An error while all NICs that may copy have failed.
-  Status failure() const { return (wanted() & ~pairs_.troubled()) == 0 ? why_not() : Status(); }
+  bool ready() const { return (pairs_.ready() & ~pairs_.troubled()) != 0; }
+  // An error while all near NICs have failed.
+  Status failure() const { return (ports_.near & ~pairs_.troubled()) == 0 ? why_not() : Status(); }
   // Begins a copy between the slot and `gpu_address`, which lies in `region`.
   void copy(uint32_t slot, uint64_t gpu_address, uint32_t bytes, const Region& region);
   SlotSet copying() const { return copying_; }
@@ -64,16 +59,13 @@ class Staging {
     uint64_t gpu_address = 0;
     uint32_t bytes = 0;
     const Region* region = nullptr;
-    bool has_flags = false;
-    bool inverted = false;  // the flags in its slot
   };
 
   uint8_t* data(uint32_t slot) const { return memory_->data() + size_t{slot} * slot_bytes_; }
-  PathSet wanted() const;
   void run_actions();
   Status open(Pair& life);
   void start_waiting();
-  Status post(Loopback& loopback, uint32_t slot, bool inverted);
+  Status post(Loopback& loopback, uint32_t slot);
   Status take_completions(Loopback& loopback, Finished& finished);
   Status tick(uint64_t now);
   Status why_not() const;

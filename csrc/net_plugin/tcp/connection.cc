@@ -46,8 +46,9 @@ Status TcpEnd::open() {
     if (const std::shared_ptr<Control> control = weak.lock()) control->close(std::string(failure.message()));
   });
   Result<std::unique_ptr<MultiRail>> network = open_rails(control_->id(), control_->rank(), peers, std::move(*options));
-  if (network.ok()) network_ = std::move(*network);
-  return network.status();
+  if (!network.ok()) return network.status();
+  network_ = std::move(*network);
+  return on_open();
 }
 
 Result<void*> TcpEnd::register_memory(const Memory& memory) {
@@ -117,15 +118,15 @@ Result<bool> TcpEnd::test(Request& request, int* sizes) {
 }
 
 // Whether NCCL's socket on the own path would have reported an error, and the other end gives no sign of life.
-bool TcpEnd::is_broken(int channel) {
+bool TcpEnd::is_broken(int number) {
   bool has_worked = false;
   if (control_->rank() == kSender) {
-    const Result<SendPort*> found = network_->send_port(kReceiver, rails_[0], channel);
+    const Result<SendPort*> found = network_->send_port(kReceiver, rails_[0], number);
     const auto* const port = found.ok() ? static_cast<RailSendPort*>(*found) : nullptr;
     if (port == nullptr || !port->lost()) return false;
     has_worked = port->window().acknowledged() > 0;
   } else {
-    const Result<RecvPort*> found = network_->recv_port(kSender, rails_[0], channel);
+    const Result<RecvPort*> found = network_->recv_port(kSender, rails_[0], number);
     const auto* const port = found.ok() ? static_cast<RailRecvPort*>(*found) : nullptr;
     if (port == nullptr || port->open()) return false;
     has_worked = port->connected();
@@ -134,18 +135,23 @@ bool TcpEnd::is_broken(int channel) {
 }
 
 // An address that refuses from the start gets only as long as NCCL gives it, unless another rail takes its messages.
-Status TcpEnd::check_refusals(int channel) {
-  const Result<SendPort*> found = network_->send_port(kReceiver, rails_[0], channel);
+Status TcpEnd::check_opening(int number) {
+  if (control_->rank() == kReceiver) {
+    const Result<RecvPort*> found = network_->recv_port(kSender, rails_[0], number);
+    return !found.ok() || static_cast<RailRecvPort*>(*found)->connected() ? found.status() : descriptors_.check();
+  }
+  const Result<SendPort*> found = network_->send_port(kReceiver, rails_[0], number);
   if (!found.ok()) return found.status();
   const auto& port = static_cast<const RailSendPort&>(**found);
   const bool never_worked = port.lost() && port.posted() > 0 && port.window().ever_handed_over() == 0;
-  const std::string why = never_worked ? port.sender().last_failure() : "";
+  if (never_worked) THESEUS_TRY(descriptors_.check());
+  const std::string why = never_worked && control_->waits_like_nccl() ? port.sender().last_failure() : "";
   if (!why.ends_with(std::strerror(ECONNREFUSED))) {
-    refusals_.erase(channel);
+    refusals_.erase(number);
     return {};
   }
   const double seconds = seconds_to_connect(ECONNREFUSED);
-  const bool expired = refusals_.try_emplace(channel, Deadline::after(seconds)).first->second.expired();
+  const bool expired = refusals_.try_emplace(number, Deadline::after(seconds)).first->second.expired();
   if (!expired || static_cast<double>(port.waiting_ns(now_ns())) <= seconds * 1e9) return {};
   return Status::remote(why + " (NCCL_SOCKET_RETRY_CNT); look for a firewall, or see NCCL_SOCKET_IFNAME");
 }
@@ -153,11 +159,10 @@ Status TcpEnd::check_refusals(int channel) {
 // A process that ends with unread frames resets its control connection, as a firewall does.
 Status TcpEnd::look_for_dead_peer() {
   look_at_ns_ = now_ns() + kLookForDeadPeerNs;
-  if (std::ranges::any_of(tags_, [this](const auto& each) { return is_broken(each.first); }) &&
+  if (std::ranges::any_of(tags_, [this](const auto& each) { return is_broken(number_of(each.first)); }) &&
       control_->may_have_ended())
     control_->close("its connections have ended");
-  if (control_->rank() != kSender || !control_->waits_like_nccl()) return {};
-  for (const auto& [channel, tag] : tags_) THESEUS_TRY(check_refusals(channel));
+  for (const auto& [channel, tag] : tags_) THESEUS_TRY(check_opening(number_of(channel)));
   return {};
 }
 

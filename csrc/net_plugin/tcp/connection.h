@@ -3,6 +3,8 @@
 // Each tag has a channel of ports, so that ranks that share the connection do not wait for each other. Its messages are
 // numbered in the order of their requests, and travel in pieces that name their place. So a piece may take any rail.
 // Pieces are copied at both ends, and a late or repeated one never touches NCCL's buffers.
+//
+// One port connects when the connection opens, as NCCL's socket does. The first channel that is used gets it.
 #pragma once
 
 #include <algorithm>
@@ -10,9 +12,11 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <vector>
 
 #include "net_plugin/end.h"
+#include "net_plugin/setup.h"
 #include "net_plugin/tcp/gpu_copies.h"
 #include "transport/multirail/multirail.h"
 
@@ -25,6 +29,7 @@ struct PieceHeader {
   uint64_t message = 0;
   uint32_t message_bytes = 0;
   uint32_t offset = 0;
+  int64_t channel = 0;
 };
 inline constexpr size_t kPieceBytes = 64 << 10;
 
@@ -32,7 +37,6 @@ class TcpEnd : public End {
  public:
   using End::End;
 
-  // The rails connect at their first piece, because NCCL opens connections that it never uses.
   Status open() final;
   void close() override;
   Result<void*> register_memory(const Memory& memory) final;
@@ -51,6 +55,7 @@ class TcpEnd : public End {
     bool done = false;
   };
 
+  virtual Status on_open() { return {}; }
   // Numbers a transfer, which stays in place until it is done.
   virtual void add(int channel, Transfer& transfer) = 0;
   // Moves what can move, and marks transfers as done.
@@ -59,7 +64,13 @@ class TcpEnd : public End {
   virtual bool needs_calls() { return false; }
   bool has_requests() const { return !requests_.empty(); }
   bool all_done() const { return std::ranges::all_of(requests_, &Group::done); }
+  // MultiRail's number for a channel. The first one swaps with 0, which stands for all until it is known.
+  int number_of(int channel) const {
+    const int first = first_channel_.value_or(channel);
+    return channel == first ? 0 : channel == 0 ? first : channel;
+  }
 
+  std::optional<int> first_channel_;
   std::vector<RailPair> paths_;
   std::vector<int> rails_;              // MultiRail's number for each path
   std::unique_ptr<MultiRail> network_;  // null after a failure
@@ -74,8 +85,8 @@ class TcpEnd : public End {
   // Whether this end could use RDMA, so that only the other end forces TCP.
   bool has_rdma() const { return control_->both()[static_cast<size_t>(control_->rank())].rdma.usable; }
   Result<int> channel_of(int tag);
-  bool is_broken(int channel);
-  Status check_refusals(int channel);
+  bool is_broken(int number);
+  Status check_opening(int number);
   Status look_for_dead_peer();
   void progress();
   void fail(const Status& why);
@@ -83,7 +94,8 @@ class TcpEnd : public End {
   std::mutex mutex_;
   Status status_;
   uint64_t look_at_ns_ = 0;
-  std::map<int, Deadline> refusals_;  // by channel: when NCCL would stop connecting
+  DescriptorWatch descriptors_;
+  std::map<int, Deadline> refusals_;  // by number: when NCCL would stop connecting
   std::list<Group> requests_;
   std::map<int, int> tags_;         // by channel
   std::unique_ptr<GpuCopies> gpu_;  // null until GPU memory is registered

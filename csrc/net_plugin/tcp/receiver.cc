@@ -2,15 +2,10 @@
 
 #include <cstring>
 
+#include "base/env.h"
 #include "net_plugin/copy_lines.h"
 
 namespace theseus::nccl_net {
-namespace {
-
-// Longer than TCP pauses between two retransmissions.
-constexpr uint64_t kLateDetourNs = 130'000'000'000;
-
-}  // namespace
 
 void TcpReceiver::add(int channel, Transfer& transfer) {
   Channel& own = channels_[channel];
@@ -27,10 +22,21 @@ Status TcpReceiver::open_ports(int number, Channel& channel) {
   return {};
 }
 
+// True if no piece can come any more.
+Result<bool> TcpReceiver::find_first_channel() {
+  THESEUS_TRY(open_ports(0, opening_));
+  return drain_all(opening_);
+}
+
 Status TcpReceiver::advance() {
   if (all_done()) return {};
-  for (auto& [number, channel] : channels_) THESEUS_TRY(open_ports(number, channel));
   const Status status = network_->progress();
+  if (!first_channel_.has_value()) {
+    const Result<bool> over = find_first_channel();
+    if (!over.ok()) return over.status();
+    if (!first_channel_.has_value()) return *over ? sender_has_left() : status;
+  }
+  for (auto& [number, channel] : channels_) THESEUS_TRY(open_ports(number_of(number), channel));
   bool deserted = false;
   for (auto& [number, channel] : channels_) {
     const Result<bool> over = drain_all(channel);
@@ -41,18 +47,23 @@ Status TcpReceiver::advance() {
   return deserted ? sender_has_left() : status;
 }
 
-// True if nothing more can come for the posted receives. A detour on a dead rail never shows its end.
+// True if nothing more can come for the posted receives. A detour on a dead rail never shows its end, but what
+// has counted as sent there is on this host.
 Result<bool> TcpReceiver::drain_all(Channel& channel) {
   const bool has_left = control_->other_has_left();
   bool over = has_left;
   for (RecvPort* port : channel.ports) {
     const Result<bool> ahead = drain(channel, *port);
     if (!ahead.ok()) return ahead.status();
+    auto& own = static_cast<RailRecvPort&>(*port);
+    if (port != channel.ports.front()) own.acknowledge();  // the sender waits for that
+    // The sender has closed it, which is no failure while other ports still have data.
+    if (!has_left && own.status().code() == Code::RemoteError) control_->close("its connections have ended");
     if (!has_left || *ahead) continue;
     if (!network_->exhausted(*port)) {
       over = false;
     } else if (port == channel.ports.front() && channel.detours_end_ns == 0) {
-      channel.detours_end_ns = now_ns() + kLateDetourNs;
+      channel.detours_end_ns = now_ns() + static_cast<uint64_t>(settings::heartbeat_timeout() * 1e9);
     }
   }
   return over || (channel.detours_end_ns != 0 && now_ns() > channel.detours_end_ns);
@@ -68,6 +79,7 @@ Result<bool> TcpReceiver::drain(Channel& channel, RecvPort& port) {
       port.release();
       continue;
     }
+    if (!first_channel_.has_value()) first_channel_ = static_cast<int>(header.channel);
     if (header.message >= channel.posted) return true;
     channel.detours_end_ns = 0;
     THESEUS_TRY(

@@ -24,10 +24,12 @@ class TcpReceiver final : public TcpEnd {
   void add(int channel, Transfer& transfer) override;
   Status advance() override;
   Status open_ports(int number, Channel& channel);
+  Result<bool> find_first_channel();
   Result<bool> drain_all(Channel& channel);
-  static Result<bool> drain(Channel& channel, RecvPort& port);
+  Result<bool> drain(Channel& channel, RecvPort& port);
   static Status place(Channel& channel, const PieceHeader& header, const uint8_t* data, size_t bytes);
 
+  Channel opening_;  // the ports of the first channel, until a piece has named it
   std::map<int, Channel> channels_;
 };
 

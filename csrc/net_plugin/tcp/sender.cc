@@ -8,7 +8,7 @@
 namespace theseus::nccl_net {
 namespace {
 
-constexpr double kCloseSeconds = 2;
+constexpr uint64_t kLastFailoverNs = 2'000'000'000;
 constexpr long kCloseSleepNs = 1'000'000;
 constexpr uint64_t kMeasureNs = 500'000;
 // A receiver delays the acknowledgement of a short piece, so nobody waits for that.
@@ -22,10 +22,23 @@ constexpr uint64_t kUnwatchedNs = 25'000'000;
 
 }  // namespace
 
+// The watch thread completes the handshake, and the acknowledgement of this piece shows that it is complete.
+Status TcpSender::on_open() {
+  const Result<RailSendPort*> port = open_port(0, 0);
+  if (!port.ok()) return port.status();
+  const PieceHeader header{PieceHeader::kPadding};
+  void* const slot = (*port)->acquire(sizeof header);
+  if (slot == nullptr) return (*port)->status();
+  std::memcpy(slot, &header, sizeof header);
+  (*port)->commit(sizeof header);
+  return network_->lend();
+}
+
+// The watch thread serves the other connections meanwhile, so their waits overlap.
 void TcpSender::close() {
   if (network_ != nullptr && !has_requests()) {
-    const Deadline deadline = Deadline::after(kCloseSeconds);
-    while (network_->progress().ok() && has_unsettled_port() && !control_->other_has_left() && !deadline.expired()) {
+    while (now_ns() < called_at_ns_ + kLastFailoverNs && network_->progress().ok() && has_unsettled_port() &&
+           !control_->other_has_left()) {
       network_->wait(kCloseSleepNs);
     }
     network_->shut_down();
@@ -41,22 +54,30 @@ bool TcpSender::has_unsettled_port() const {
 
 void TcpSender::add(int channel, Transfer& transfer) {
   if (!channels_.contains(channel)) {
-    channels_.emplace(channel,
-                      Channel{detours_of(*control_, paths_, Detours::kTcpTiming), std::vector<Path>(paths_.size())});
+    first_channel_ = first_channel_.value_or(channel);
+    channels_.emplace(
+        channel,
+        Channel{detours_of(*control_, paths_, Detours::kTcpTiming), std::vector<Path>(paths_.size()), {}, channel});
   }
   Channel& own = channels_.at(channel);
   transfer.message = own.posted++;
   own.undivided.push_back(&transfer);
 }
 
+Result<RailSendPort*> TcpSender::open_port(size_t path, int number) {
+  const Result<SendPort*> port = network_->send_port(kReceiver, rails_[path], number);
+  if (!port.ok()) return port.status();
+  (*port)->set_load(0);  // slow paths get their shares here, so failover need only find those that hardly move
+  return static_cast<RailSendPort*>(*port);
+}
+
 Status TcpSender::open_ports(int number, Channel& channel) {
   for (size_t index = 0; index < channel.paths.size(); ++index) {
     Path& path = channel.paths[index];
     if (path.port != nullptr || !has_path(channel.detours.wanted(), index)) continue;
-    const Result<SendPort*> port = network_->send_port(kReceiver, rails_[index], number);
+    const Result<RailSendPort*> port = open_port(index, number);
     if (!port.ok()) return port.status();
-    path.port = static_cast<RailSendPort*>(*port);
-    path.port->set_load(0);  // slow paths get their shares here, so failover need only find those that hardly move
+    path.port = *port;
   }
   return {};
 }
@@ -149,12 +170,16 @@ void TcpSender::Channel::begin_to_measure(size_t index, uint64_t now) {
 }
 
 Status TcpSender::advance() {
-  for (auto& [number, channel] : channels_) THESEUS_TRY(open_ports(number, channel));
+  called_at_ns_ = now_ns();
+  for (auto& [number, channel] : channels_) THESEUS_TRY(open_ports(number_of(number), channel));
   if (priority_.update()) network_->set_urgency(priority_.urgency());
   const Status status = network_->progress();
-  for (auto& [number, channel] : channels_) std::ranges::for_each(channel.paths, settle);
+  const bool has_left = control_->other_has_left();
+  for (auto& [number, channel] : channels_) {
+    for (size_t index = 0; index < paths_.size(); ++index) channel.settle(index, has_left);
+  }
   THESEUS_TRY(status);
-  if (control_->other_has_left() && !all_done()) return receiver_has_left();
+  if (has_left && !all_done()) return receiver_has_left();
   for (auto& [number, channel] : channels_) THESEUS_TRY(channel.send());
   needs_calls_ = std::ranges::any_of(channels_, [](const auto& each) { return each.second.is_measuring; });
   // This leaves failover to the watch thread until the next call.
@@ -173,7 +198,7 @@ Status TcpSender::Channel::send() {
     Path& path = paths[index];
     if (path.parts.empty()) continue;
     Result<bool> sent = send_piece(path);
-    for (; sent.ok() && *sent; sent = send_piece(path)) settle(path);
+    for (; sent.ok() && *sent; sent = send_piece(path)) settle(index, /*receiver_has_left=*/false);
     THESEUS_TRY(sent.status());
     if (has_choice && detours.in_flight(index) == 0) begin_to_measure(index, now);
     is_measuring |= has_choice && path.last_piece_bytes > kUntimedBytes;
@@ -192,21 +217,22 @@ void TcpSender::Channel::divide(Transfer& transfer) {
   }
 }
 
-Result<bool> TcpSender::send_piece(Path& path) {
-  if (path.parts.empty() || path.waiting.has_value()) return false;
+Result<bool> TcpSender::Channel::send_piece(Path& path) const {
+  if (path.parts.empty() || path.port->window().never_handed_over()) return false;
   auto& [transfer, offset, left] = path.parts.front();
   const size_t bytes = std::min(kPieceBytes, left);
   auto* const slot = static_cast<uint8_t*>(path.port->acquire(sizeof(PieceHeader) + bytes));
   if (slot == nullptr) return false;
-  const PieceHeader header{transfer->message, static_cast<uint32_t>(transfer->bytes), static_cast<uint32_t>(offset)};
+  const PieceHeader header{transfer->message, static_cast<uint32_t>(transfer->bytes), static_cast<uint32_t>(offset),
+                           id};
   std::memcpy(slot, &header, sizeof header);
   if (transfer->gpu != nullptr) {
     THESEUS_TRY(transfer->gpu->from_gpu(slot + sizeof header, transfer->data + offset, bytes, *transfer->region));
   } else {
     std::copy_n(transfer->data + offset, bytes, slot + sizeof header);
   }
+  path.unsent.push_back({transfer, bytes, path.port->posted()});
   path.port->commit(sizeof header + bytes);
-  path.waiting = {transfer, offset, bytes};
   path.last_piece_bytes = bytes;
   offset += bytes;
   left -= bytes;
@@ -214,14 +240,24 @@ Result<bool> TcpSender::send_piece(Path& path) {
   return true;
 }
 
-// A send is done when the backend has all its pieces, though is_worth_timing() may keep the last one open. Always
-// waiting for the acknowledgement would add a delayed one to the time of every small message.
-void TcpSender::settle(Path& path) {
-  if (!path.waiting.has_value() || path.port->window().never_handed_over()) return;
-  Transfer& transfer = *path.waiting->transfer;
-  transfer.moved += path.waiting->bytes;
-  transfer.done = transfer.moved == transfer.bytes;
-  path.waiting.reset();
+// Always waiting for the acknowledgement would add a delayed one to the time of every small message. A receiver may
+// have left with all that it needs, before its last acknowledgement has come.
+void TcpSender::Channel::settle(size_t index, bool receiver_has_left) {
+  Path& path = paths[index];
+  if (path.unsent.empty()) return;
+  const SendWindow& window = path.port->window();
+  const FlowMeter& meter = path.port->meter();
+  const uint64_t generation = path.port->route().generation;
+  if (std::exchange(path.generation, generation) != generation) path.handed_before = meter.handed();
+  const bool is_like_nccls = index == 0 && meter.acknowledged() > path.handed_before;
+  const uint64_t arrived = receiver_has_left ? window.ever_handed_over() : window.acknowledged();
+  for (; !path.unsent.empty(); path.unsent.pop_front()) {
+    const auto [transfer, bytes, sequence] = path.unsent.front();
+    const bool is_sent = sequence < arrived || (is_like_nccls && window.is_sent(sequence));
+    if (!is_sent) return;
+    transfer->moved += bytes;
+    transfer->done = transfer->moved == transfer->bytes;
+  }
 }
 
 }  // namespace theseus::nccl_net

@@ -1,11 +1,13 @@
 // The sending end over TCP. Detours divides each message, by what the peer's kernel acknowledges. What is stuck in a
 // slow or dead rail, MultiRail resends over the others.
+//
+// A process may end as soon as its sends are done. So a piece counts as sent only where NCCL's would be, in the socket
+// of the own path after the receiver's host has accepted that, or else when it is acknowledged.
 #pragma once
 
 #include <deque>
 #include <map>
 #include <memory>
-#include <optional>
 #include <vector>
 
 #include "net_plugin/detours.h"
@@ -20,7 +22,7 @@ class TcpSender final : public TcpEnd {
   TcpSender(std::shared_ptr<Control> control, int traffic_class)
       : TcpEnd(std::move(control)), priority_(traffic_class) {}
 
-  // Waits a short while for what has not been delivered, which may yet need another rail.
+  // Waits for what has not been delivered, which may yet need another rail, until shortly after the last send.
   void close() override;
 
  private:
@@ -30,10 +32,17 @@ class TcpSender final : public TcpEnd {
     size_t offset;
     size_t bytes;
   };
+  struct Committed {
+    Transfer* transfer;
+    size_t bytes;
+    uint64_t sequence;  // in its port
+  };
   struct Path {
     RailSendPort* port = nullptr;  // null until it is wanted
     std::deque<Part> parts;
-    std::optional<Part> waiting;  // the piece that the port has yet to hand over to the backend
+    std::deque<Committed> unsent;
+    uint64_t generation = 0;     // of the port's connection
+    uint64_t handed_before = 0;  // bytes that may have gone to earlier ones
     size_t last_piece_bytes = 0;
     // At the last measurement.
     uint64_t acknowledged = 0;
@@ -45,6 +54,7 @@ class TcpSender final : public TcpEnd {
     Detours detours;
     std::vector<Path> paths;
     std::deque<Transfer*> undivided = {};
+    int id = 0;
     uint64_t posted = 0;
     uint64_t measure_at_ns = 0;
     bool is_measuring = false;  // something is on its way, whose delivery should be timed
@@ -56,20 +66,23 @@ class TcpSender final : public TcpEnd {
     void begin_to_measure(size_t index, uint64_t now);
     void send_padding();
     void divide(Transfer& transfer);
+    Result<bool> send_piece(Path& path) const;
+    void settle(size_t index, bool receiver_has_left);
     Status send();
   };
 
+  Status on_open() override;
   void add(int channel, Transfer& transfer) override;
   Status advance() override;
   bool needs_calls() override { return needs_calls_; }
+  Result<RailSendPort*> open_port(size_t path, int number);
   Status open_ports(int number, Channel& channel);
   bool has_unsettled_port() const;
-  static Result<bool> send_piece(Path& path);
-  static void settle(Path& path);
 
   ConnectionPriority priority_;
   std::map<int, Channel> channels_;
   bool needs_calls_ = false;
+  uint64_t called_at_ns_ = 0;  // last, for a send
 };
 
 }  // namespace theseus::nccl_net

@@ -11,7 +11,7 @@ namespace theseus::verbs {
 // the class that the program gave its communicator.
 inline FabricClass class_of(Mark mark) {
   FabricClass own{static_cast<uint8_t>(settings::ib_tc()), static_cast<uint8_t>(settings::ib_sl())};
-  if (own.traffic_class == 0) own.traffic_class = mark.own_class;
+  if (!is_set("NCCL_IB_TC")) own.traffic_class = mark.own_class;
   return mark.has_priority() ? fabric_classes().of(mark.priority, own) : own;
 }
 

@@ -57,11 +57,19 @@ void QueuePairSet::enter(Pair& pair, State state) {
   if (state == State::Stopped) actions_.push_back({Action::Kind::Destroy, pair.path, pair.id});
 }
 
+bool QueuePairSet::may_give_up(size_t path) const {
+  return options_.has_fallback || std::ranges::any_of(pairs_, [&](const Pair& pair) {
+           return pair.path != path && pair.state == State::Ready && paths_[pair.path].port.ok() &&
+                  pair.unheard_ns < kMinStallTimeoutNs;
+         });
+}
+
 void QueuePairSet::set_port(size_t path, const Status& status) {
-  paths_[path].port = status;
+  const bool was_down = !std::exchange(paths_[path].port, status).ok();
+  if (was_down && status.ok() && has_path(ready(), path)) set_failure(path, {});
   if (status.ok()) return;
   for (Pair& pair : pairs_) {
-    if (pair.path == path) fail(pair, status);
+    if (pair.path == path && (pair.state == State::Opening || may_give_up(path))) fail(pair, status);
   }
   if (paths_[path].failure.ok() && (parked() || has_path(wanted_, path))) set_failure(path, status);
 }
@@ -108,11 +116,15 @@ void QueuePairSet::set_failure(size_t path, const Status& why) {
 
 void QueuePairSet::tick(uint64_t now, const Conditions& conditions) {
   const uint64_t step_ns = std::min(now - std::exchange(now_, now), kLongestTickNs);
+  for (Pair& pair : pairs_) {
+    if (pair.state != State::Stopped) advance_timers(pair, step_ns);
+  }
+  seeks_other_path_ = std::ranges::any_of(pairs_, [this](const Pair& pair) {
+    return pair.state == State::Ready && pair.busy() && (has_path(stalled_, pair.path) || !paths_[pair.path].port.ok());
+  });
   stalled_ = 0;
   for (Pair& pair : pairs_) {
-    if (pair.state == State::Stopped) continue;
-    advance_timers(pair, step_ns);
-    check(pair, conditions);
+    if (pair.state != State::Stopped) check(pair, conditions);
   }
   idle_ns_ = conditions.in_use ? 0 : idle_ns_ + step_ns;
   if (idle_ns_ < kUnusedTimeoutNs) open_wanted();
@@ -130,6 +142,7 @@ void QueuePairSet::advance_timers(Pair& pair, uint64_t step_ns) {
         std::clamp(std::max(kStallTimeoutPerWait * waited_ns, decayed_ns), kMinStallTimeoutNs, kMaxStallTimeoutNs);
   }
   pair.unchanged_ns = moved || pair.busy() != was_busy ? 0 : pair.unchanged_ns + step_ns;
+  pair.unheard_ns = moved ? 0 : pair.unheard_ns + step_ns;
   pair.unused_ns = carried ? 0 : pair.unused_ns + step_ns;
 }
 
@@ -144,7 +157,7 @@ void QueuePairSet::check(Pair& pair, const Conditions& conditions) {
   if (pair.busy()) return check_stall(pair, conditions);
   const bool needed = options_.stop_together || (has_path(wanted_, pair.path) && pair.fabric_class == class_);
   if (!needed && pair.unused_ns > kUnusedTimeoutNs && conditions.may_stop()) return stop(pair);
-  if (conditions.awaits_peer && pair.unchanged_ns > kProbeIntervalNs)
+  if ((conditions.awaits_peer || seeks_other_path_) && pair.unchanged_ns > kProbeIntervalNs)
     actions_.push_back({Action::Kind::Probe, pair.path, pair.id});
 }
 
@@ -155,16 +168,12 @@ void QueuePairSet::check_stall(Pair& pair, const Conditions& conditions) {
   if (pair.state == State::Probing) timeout_ns = std::max(stall_timeout_ns_, kFirstStallTimeoutNs);
   if (is_last && options_.has_fallback) timeout_ns = kFirstStallTimeoutNs;  // the fallback is slow, but certain
   if (pair.unchanged_ns <= timeout_ns) return;
-  if (pair.state == State::Ready) {
-    // Without another way, the NIC's own retries are the best hope.
-    if ((is_last && !options_.has_fallback) || !conditions.may_stop()) {
-      stalled_ |= only_path(pair.path);
-      return;
-    }
-    stall_timeout_ns_ = std::min(2 * stall_timeout_ns_, kMaxStallTimeoutNs);  // all paths may be merely slow
-  } else if (!conditions.may_stop()) {
+  if (!may_give_up(pair.path)) {
+    stalled_ |= only_path(pair.path);
     return;
   }
+  // All paths may be merely slow.
+  if (pair.state == State::Ready) stall_timeout_ns_ = std::min(2 * stall_timeout_ns_, kMaxStallTimeoutNs);
   fail(pair, Status::remote("nothing comes through: check that the two ports reach each other (ib_write_bw)"));
 }
 

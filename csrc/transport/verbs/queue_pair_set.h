@@ -6,6 +6,9 @@
 //      |                        |                     |
 //      +------------------------+---------------------+--fail(), stop(), tick()--> Stopped --forget()-->
 //
+// Without a fallback, a pair that its NIC has not given up is kept until a pair of another path has just worked. It
+// outlives a short outage, whereas a new one could be set up only while the peer can be told.
+//
 // A parked set has no queue pairs, and opens none until want() is called again.
 #pragma once
 
@@ -42,6 +45,7 @@ class QueuePairSet {
     bool was_busy = false;
     uint64_t unchanged_ns = 0;  // for which it has waited in vain, or has been idle
     uint64_t unused_ns = 0;
+    uint64_t unheard_ns = 0;  // since its last acknowledgement
 
     bool busy() const { return posted != acknowledged; }
   };
@@ -72,8 +76,7 @@ class QueuePairSet {
     bool awaits_peer = false;     // for a write of the peer, which may have been lost with its pair
     bool peer_is_silent = false;  // over the channel that sets pairs up
     PathSet suspect = 0;          // have just failed for another connection
-    // Asked before a pair that its NIC has not given up is stopped, since that takes the peer. If it is set, a silent
-    // peer is waited for.
+    // Asked before an unused pair is stopped, since that takes the peer. If it is set, a silent peer is waited for.
     std::function<bool()> peer_answers = nullptr;
 
     bool may_stop() const { return peer_answers == nullptr || peer_answers(); }
@@ -83,7 +86,7 @@ class QueuePairSet {
 
   // A connected pair keeps its class, so those of an earlier class stay until they have long been unused.
   void want(PathSet paths, FabricClass fabric_class);
-  // Whether the local port of a path is up. Pairs of a port that is down fail.
+  // Whether the ports of a path are up, before each tick. Pairs of a port that is down fail, unless they are kept.
   void set_port(size_t path, const Status& status);
   void connected(Pair& pair);
   // All its writes are acknowledged.
@@ -106,7 +109,7 @@ class QueuePairSet {
   PathSet ready() const;
   // Why the path's last pair has failed; ok once a new one is ready.
   const Status& failure(size_t path) const { return paths_[path].failure; }
-  // Those that have failed, or would if another path were ready.
+  // Those that have failed, or would if another path worked.
   PathSet troubled() const;
 
  private:
@@ -120,6 +123,7 @@ class QueuePairSet {
   void open_wanted();
   void enter(Pair& pair, State state);
   void set_failure(size_t path, const Status& why);
+  bool may_give_up(size_t path) const;
   void advance_timers(Pair& pair, uint64_t step_ns);
   void check(Pair& pair, const Conditions& conditions);
   void check_stall(Pair& pair, const Conditions& conditions);
@@ -131,6 +135,7 @@ class QueuePairSet {
   uint32_t last_id_ = 0;
   PathSet wanted_ = 0;
   PathSet stalled_ = 0;
+  bool seeks_other_path_ = false;  // a pair that was kept at the last tick has writes waiting
   FabricClass class_;
   uint64_t now_;  // of the last tick
   uint64_t idle_ns_ = 0;

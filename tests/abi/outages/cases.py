@@ -88,21 +88,11 @@ def failure_of(step: Callable[[], object]) -> str:
     return ""
 
 
-def closed_with_dead_spares(plugin: Plugin) -> None:
-    sender, receiver = (End(plugin, end) for end in plugin.pair())
-    transfer(sender, receiver, [100])
-    sockets = subprocess.check_output(["ss", "-HOtin"], text=True)
-    sent = {port: int(count) for port, count in re.findall(r":(\d+) .*bytes_sent:(\d+)", sockets)}
-    spares = [port for port, count in sent.items() if count == min(sent.values())]  # they have only said hello
-    with dropping(f"tcp sport {{ {', '.join(spares)} }}"):
-        sender.close("closeSend")
-        assert "the sender has closed" in failure_of(partial(receiver.receive, iter([100])))
-
-
 def data_refused(plugin: Plugin) -> None:
     os.environ["NCCL_SOCKET_RETRY_CNT"] = "3"
-    sender = End(plugin, plugin.pair()[0])
+    plugin.pair()  # opens the control session, which the next connection shares
     with dropping("tcp flags & (syn | ack) == syn", "reject with tcp reset"):
+        sender = End(plugin, plugin.pair()[0])
         assert "refused (NCCL_SOCKET_RETRY_CNT)" in failure_of(partial(sender.send, iter([100])))
 
 

@@ -26,7 +26,6 @@ FULL_SHM = ["sh", "-c", 'mount -t tmpfs -o size=4k none /dev/shm && echo >/dev/s
         pytest.param("tcp", "closed_before_a_late_receiver", 4, marks=pytest.mark.slow),
         pytest.param("tcp", "killed_ranks", 0, marks=pytest.mark.slow),
         pytest.param("one_nic", "all_nics_out", 4, marks=pytest.mark.slow),
-        pytest.param("tcp", "closed_with_dead_spares", 0, marks=pytest.mark.exhaustive),
         pytest.param("tcp", "data_refused", 0, marks=pytest.mark.exhaustive),
         pytest.param("site", "killed_ranks", 0, marks=pytest.mark.exhaustive),
         pytest.param("tcp", "all_nics_out", 60, marks=pytest.mark.exhaustive),

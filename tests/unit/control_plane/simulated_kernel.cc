@@ -141,6 +141,7 @@ void Kernel::kill(int host) {
 }
 
 int Kernel::open(std::shared_ptr<Tcp> socket) {
+  if (sockets_.size() >= most_sockets) return fail(EMFILE);
   int fd = kFirstDescriptor;
   while (sockets_.contains(fd)) ++fd;
   sockets_[fd] = std::move(socket);
@@ -169,7 +170,7 @@ int Kernel::accept(int fd) {
   auto& queue = at(fd).to_accept;
   if (queue.empty()) return fail(EAGAIN);
   const int accepted = open(queue.front());
-  queue.pop_front();
+  if (accepted >= 0) queue.pop_front();
   return accepted;
 }
 
@@ -191,6 +192,11 @@ ssize_t Kernel::recv(int fd, char* data, size_t bytes) {
   if (bytes > 0 || end.got_end) return static_cast<ssize_t>(bytes);
   if (end.error != 0) return fail(std::exchange(end.error, 0));
   return end.state == Tcp::State::Ended ? 0 : fail(EAGAIN);
+}
+
+void Kernel::shut_down(int fd) {
+  at(fd).is_shut_down = true;
+  schedule(sockets_[fd], latency);
 }
 
 void Kernel::close(int fd) {
@@ -243,11 +249,12 @@ void Kernel::transmit(const std::shared_ptr<Tcp>& end) {
   } else if (arrives) {
     peer->unread.append(end->unacknowledged, end->delivered, bytes - end->delivered);
     end->delivered = bytes;
-    peer->got_end = end->closed && bytes == end->unacknowledged.size();
+    peer->got_end = (end->closed || end->is_shut_down) && bytes == end->unacknowledged.size();
   }
   if (is_answered) {
     end->unacknowledged.erase(0, std::exchange(end->delivered, 0));
     end->losses = 0;
+    end->heard_at = now_;
     if (!end->unacknowledged.empty()) schedule(end, latency);
   } else if (!end->closed || end->losses < kMostLosses) {
     schedule(end, std::ldexp(kFirstResendSeconds, std::min(end->losses++, kMostLosses)));

@@ -46,10 +46,12 @@ struct Tcp {
   int error = 0;  // reported once
   bool got_end = false;
   bool closed = false;  // it has no descriptor, and only delivers the rest
+  bool is_shut_down = false;
   bool resets_on_close = false;
   bool forgotten = false;  // by a firewall, which drops its packets from then on
   bool is_scheduled = false;
   int losses = 0;  // in a row; each doubles the pause
+  uint64_t heard_at = 0;
 };
 
 // Hardware with events of its own, most of which do not concern the event loop.
@@ -87,6 +89,7 @@ class Kernel {
   Hardware* hardware = nullptr;
   std::set<Ip> mute;     // packets from these are lost
   bool refuses = false;  // all new connections, as a firewall may
+  size_t most_sockets = SIZE_MAX;
   double latency = 1e-4;
   size_t flight_bytes = 1 << 16;  // that a connection moves in that time
   uint64_t digest = 0;            // of every read and its time
@@ -103,6 +106,7 @@ class Kernel {
   int accept(int fd);
   ssize_t send(int fd, const char* data, size_t bytes);
   ssize_t recv(int fd, char* data, size_t bytes);
+  void shut_down(int fd);
   void close(int fd);
   static uint32_t events_of(const Tcp& end, uint32_t wanted);
   // Null: it is no longer watched.

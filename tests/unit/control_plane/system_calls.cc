@@ -1,4 +1,5 @@
 // What the library calls in the place of libc. cmake/Tests.cmake passes --wrap to the linker for each function here.
+#include <linux/tcp.h>
 #include <poll.h>
 #include <pthread.h>
 #include <sys/socket.h>
@@ -25,6 +26,16 @@ int give_address(Ip ip, sockaddr* address, socklen_t* length) {
   *reinterpret_cast<sockaddr_in*>(address) = ip.to_sockaddr();
   *length = sizeof(sockaddr_in);
   return 0;
+}
+
+// Of a path that passes packets of any size, to a receiver that always has room.
+tcp_info info_of(const Tcp& end) {
+  tcp_info info{};
+  info.tcpi_unacked = end.unacknowledged.empty() ? 0 : 1;
+  info.tcpi_retransmits = static_cast<uint8_t>(end.losses);
+  info.tcpi_last_ack_recv = static_cast<uint32_t>((kernel().now() - end.heard_at) / 1'000'000);
+  info.tcpi_bytes_acked = 1 << 30;
+  return info;
 }
 
 }  // namespace
@@ -128,7 +139,13 @@ int __wrap_getpeername(int fd, sockaddr* address, socklen_t* length) {
   return -1;
 }
 
-int __wrap_getsockopt(int fd, int level, int option, void* value, socklen_t*) {
+int __wrap_getsockopt(int fd, int level, int option, void* value, socklen_t* length) {
+  if (level == IPPROTO_TCP && option == TCP_INFO && Kernel::owns(fd)) {
+    const tcp_info info = info_of(kernel().at(fd));
+    *length = std::min<socklen_t>(*length, sizeof info);
+    std::memcpy(value, &info, *length);
+    return 0;
+  }
   if (level == SOL_SOCKET && option == SO_ERROR) {
     *static_cast<int*>(value) = std::exchange(kernel().at(fd).error, 0);
     return 0;

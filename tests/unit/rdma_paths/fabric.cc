@@ -83,6 +83,12 @@ void Fabric::mend() {
   }
 }
 
+size_t Fabric::registered_bytes() const {
+  size_t bytes = 0;
+  for (const auto& [key, region] : regions_) bytes += region.length;
+  return bytes;
+}
+
 void Fabric::start_anew() {
   events_ = {};
   pairs.clear();

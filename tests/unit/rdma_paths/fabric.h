@@ -75,8 +75,6 @@ struct Cargo {
   std::string bytes = {};
   uint64_t label = 0;
   uint32_t offset = 0;
-  bool ll128 = false;
-  bool inverted = false;  // the flags of its lines
 };
 
 // How NICs access memory. Tests override it to check each access, and to spare the copies of long messages.
@@ -128,12 +126,15 @@ class Fabric final : public emulated::Core, public Hardware {
   // Makes a descriptor of a NIC readable.
   void raise(int fd);
   void mend();
+  // As the kernel counts locked memory: once for each registration.
+  size_t registered_bytes() const;
   // Once all objects are destroyed.
   void start_anew();
 
   uint64_t latency_ns = 0;
   double firmware_seconds = 0;  // that a thread takes to make or connect a queue pair
   int nics_per_switch = 1;
+  size_t lockable_bytes = SIZE_MAX;
   Dma* dma = nullptr;
   uint64_t digest = 0;  // of every event and its time
 

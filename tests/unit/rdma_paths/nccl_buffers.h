@@ -1,12 +1,11 @@
 // The buffers that NCCL gives the plugin, and the GPU that reads them.
 //
 // They have addresses but no memory, so a message costs the same at any size, and the processor cannot touch one. A
-// write from a buffer carries a label for its message and its offset there, also through pinned memory. There its first
-// and last line are real, so that what the plugin does to their flags shows.
+// write from a buffer carries a label for its message and its offset there, also through pinned memory.
 //
 // The GPU assumes the worst. No NIC's write is certain to be visible before that NIC has read from the GPU or has
-// destroyed a queue pair, or 90 ms have passed. A far NIC's bytes appear in any order, so a flag of LL128 comes before
-// its line unless the line is visible already.
+// destroyed a queue pair, or 90 ms have passed. A far NIC's bytes would appear in any order, so it must never
+// access a GPU.
 #pragma once
 
 #include <deque>
@@ -21,7 +20,6 @@ struct NcclBuffer {
   static constexpr uint32_t kBytes = 16 << 20;
   struct Written {
     uint32_t begin, end;
-    bool inverted;
     const Nic* nic;
     uint64_t drains;  // of the NIC at that time
     uint64_t at_ns;
@@ -50,7 +48,6 @@ class NcclBuffers final : public Dma {
   void fetch(const WorkRequest& /*request*/) override {}
   void deregistered(uint64_t address, size_t bytes) override;
 
-  bool far_nics_reach_gpus = true;
   uint64_t detoured_bytes = 0;  // that have touched another NIC, or pinned memory
   uint64_t repeated_bytes = 0;
 
@@ -58,7 +55,6 @@ class NcclBuffers final : public Dma {
   struct Pinned {
     uint64_t label;
     uint32_t offset, bytes;
-    bool ll128;
   };
 
   NcclBuffer* access(const Nic& nic, uint64_t address, uint32_t bytes);

@@ -40,7 +40,7 @@ class Outage : public ::testing::Test {
   // Calls connect() for at most this time.
   Result<std::shared_ptr<nccl_net::Control>> dial(int seconds) {
     for (;; world_.pause(1)) {
-      auto control = nccl_net::connect_to(PluginJob::process_of(0), {0}, handle_);
+      auto control = nccl_net::connect_to(process_of(0), {0}, handle_);
       if (!control.ok() || *control != nullptr || seconds-- == 0) return control;
     }
   }
@@ -48,7 +48,7 @@ class Outage : public ::testing::Test {
   World world_{0};
   PluginJob job_{world_};
   char handle_[nccl_net::kHandleBytes] = {};
-  nccl_net::Listener listener_{PluginJob::process_of(1), {0}, handle_};
+  nccl_net::Listener listener_{process_of(1), {0}, handle_};
 };
 
 TEST_F(Outage, AHealthyConnectionSendsNoHeartbeats) {
@@ -97,6 +97,25 @@ TEST_F(Outage, OfControlLeavesAFlappingLinkToItsNic) {
     on_all_nics(host, World::Fault::Down, 5);
     transfer(15);
   }
+}
+
+TEST_F(Outage, OfControlThatBeginsInAFlapLeavesTheLinkToItsNic) {
+  connect();
+  on_all_nics(1, World::Fault::Down, 3);
+  world_.pause(1);
+  world_.cut_control_network();
+  transfer(15);
+}
+
+// The own queue pair is given up by then, and the detour's carries the signals that replace it.
+TEST_F(Outage, OfControlDuringADetourLetsTheOwnNicReturn) {
+  connect();
+  world_.inflict(world_.fabric.nic(1, 0), World::Fault::Down, 3);
+  transfer(2);
+  world_.cut_control_network();
+  for (int second = 0; second < 15; ++second, world_.pause(1)) transfer(5);
+  world_.inflict(world_.fabric.nic(1, 1), World::Fault::Dead);
+  transfer(5);
 }
 
 TEST_F(Outage, ByAFirewallEndsNothingAndHealingReturns) {

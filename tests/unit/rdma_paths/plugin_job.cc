@@ -23,18 +23,21 @@ std::array<nccl_net::Process, 2>& processes() {
 NicId id_of(int host, int rail) { return 1 + static_cast<NicId>(host) * kMostNics + static_cast<NicId>(rail); }
 int host_of(const PluginJob::Shape& shape, int side) { return shape.source ^ side; }
 
-Peer peer_of(World& world, int host) {
+Peer peer_of(World& world, int host, bool over_tcp) {
   Peer peer;
   peer.host = peer.host_name = peer.network = "host" + std::to_string(host);
   peer.server = {World::address_of(host)};
   peer.slots = 2;
-  peer.rdma.usable = true;
+  peer.rdma.usable = !over_tcp;
   for (int rail = 0; rail < world.nics; ++rail) {
-    peer.rails.push_back(peer.server[0]);
+    peer.rails.push_back(over_tcp ? World::address_of(host, 1 + rail) : peer.server[0]);
     peer.nics.push_back(id_of(host, rail));
     peer.attachments.push_back({.name = world.fabric.nic(host, rail).name, .megabits = 400'000});
+    if (!over_tcp) continue;
+    peer.attachments.back().address = peer.rails.back().with_port(0);
+    peer.attachments.back().prefix = 24;
   }
-  peer.rdma.ports = peer.attachments;
+  if (!over_tcp) peer.rdma.ports = peer.attachments;
   return peer;
 }
 
@@ -81,14 +84,22 @@ std::vector<nccl_net::Buffer> group_from(const PluginJob::Connection& connection
 
 }  // namespace
 
-PluginJob::PluginJob(World& world) : world_(world) {
-  world.fabric.dma = &memory;
+void start_processes(World& world, bool over_tcp) {
   World::server().register_fallback(Purpose::NetPlugin,
                                     [](const Hello&, const Socket& socket) { FrameSession::refuse(socket); });
   for (const int host : {0, 1}) {
     processes()[host].server = &World::server();
-    processes()[host].self = peer_of(world, host);
+    processes()[host].self = peer_of(world, host, over_tcp);
     forget_records(host, world.nics);
+  }
+}
+
+const nccl_net::Process& process_of(int host) { return processes()[host]; }
+
+PluginJob::PluginJob(World& world) : world_(world) {
+  world.fabric.dma = &memory;
+  start_processes(world, /*over_tcp=*/false);
+  for (const int host : {0, 1}) {
     for (const int side : {kSender, kReceiver})
       registries_[host][side] = std::make_shared<nccl_net::Registry>(side == kReceiver);
   }
@@ -100,8 +111,6 @@ PluginJob::~PluginJob() {
   world_.mend();
   world_.pause(1e-3);
 }
-
-const nccl_net::Process& PluginJob::process_of(int host) { return processes()[host]; }
 
 void PluginJob::connect(const Shape& shape) {
   const auto controls = meet(world_, shape);

@@ -14,6 +14,10 @@ class Registry;
 
 namespace theseus::simulated {
 
+// The plugin's state of each host's process, which a run begins anew.
+void start_processes(World& world, bool over_tcp);
+const nccl_net::Process& process_of(int host);
+
 class PluginJob final : public Job {
  public:
   // Arrays have the sender first.
@@ -45,7 +49,6 @@ class PluginJob final : public Job {
   explicit PluginJob(World& world);
   ~PluginJob() override;
 
-  static const nccl_net::Process& process_of(int host);
   void connect(const Shape& shape);
   // On every connection, what a link carries in `seconds`. `mixed`: many messages are shorter than `bytes`.
   void queue(double seconds, uint32_t bytes, bool mixed = false);

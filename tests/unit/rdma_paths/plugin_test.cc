@@ -23,13 +23,12 @@ size_t pinned_room() {
 class PluginRun {
  public:
   explicit PluginRun(uint64_t seed) : world_(seed), job_(with_hardware(world_)) {
-    job_.memory.far_nics_reach_gpus = !world_.one_in(5);
     world_.set({{"NCCL_IB_QPS_PER_CONNECTION", world_.one_of({"", "", "2", "3"})},
                 {"NCCL_IB_SPLIT_DATA_ON_QPS", world_.one_of({"", "1"})},
                 {"NCCL_IB_ADAPTIVE_ROUTING", world_.one_of({"", "1"})},
                 {"NCCL_IB_USE_INLINE", world_.one_of({"", "1"})},
                 {"NCCL_IB_TIMEOUT", world_.one_of({"", "14", "18"})},
-                {"NCCL_NET_GDR_LEVEL", job_.memory.far_nics_reach_gpus ? "" : "PXB"}});
+                {"NCCL_NET_GDR_LEVEL", world_.one_of({"", "SYS"})}});
     for (int index = world_.one_of({1, 1, 2, 2, 3}); index-- > 0;) {
       const int rail = world_.one_in(4) ? world_.draw(world_.nics) : index % world_.nics;
       job_.connect({.source = world_.one_in(6) ? 1 : 0,
@@ -80,11 +79,12 @@ class PluginRun {
     require(job_.memory.repeated_bytes == 0, "a healthy job's data is written twice");
   }
 
-  // One that leaves a safe way for as long as it lasts.
+  // One that leaves a safe way for as long as it lasts. A GPU's memory needs a near NIC that writes to itself.
   Fault draw_lasting_fault() {
-    const Fault worst = world_.nics == 1                  ? Fault::Tenth
-                        : job_.memory.far_nics_reach_gpus ? Fault::Refuses
-                                                          : Fault::Deaf;
+    const auto has_gpu = [](const PluginJob::Connection& each) { return each.shape.on_gpu[0] || each.shape.on_gpu[1]; };
+    const Fault worst = world_.nics == 1                                 ? Fault::Tenth
+                        : std::ranges::any_of(job_.connections, has_gpu) ? Fault::Deaf
+                                                                         : Fault::Refuses;
     return static_cast<Fault>(world_.draw(static_cast<int>(worst) + 1));
   }
 
@@ -126,8 +126,7 @@ class PluginRun {
   void expect_an_error() {
     world_.mend();
     const int side = world_.draw(2);
-    const bool is_unsafe = !job_.memory.far_nics_reach_gpus && last().shape.on_gpu[side] &&
-                           world_.fabric.nics_per_switch == 1 && world_.nics > 1;
+    const bool is_unsafe = last().shape.on_gpu[side] && world_.fabric.nics_per_switch == 1 && world_.nics > 1;
     for (int rail = 0; rail < world_.nics; ++rail) {
       Nic& nic = world_.fabric.nic(own_nic(side).host, rail);
       if (!is_unsafe) world_.inflict(nic, world_.one_of({Fault::Silent, Fault::Down, Fault::Dead}));
@@ -140,7 +139,7 @@ class PluginRun {
     const std::string both = sender.failure.message() + receiver.failure.message();
     require(!receiver.failure.ok(), "a receive succeeds although there is no safe way");
     require(both.find(own_nic(side).name) != std::string::npos, "no error names the NIC");
-    require(!is_unsafe || both.find("NCCL_NET_GDR_LEVEL") != std::string::npos, "no error names the setting");
+    require(!is_unsafe || both.find("no NIC can copy") != std::string::npos, "no error names the copies");
   }
 
   void abort_an_end() {
@@ -189,10 +188,10 @@ class BusyHost {
  public:
   static constexpr double kBurstSeconds = 5e-3;
 
-  BusyHost(int nics, bool on_gpu, bool ll128 = false) : job(with_nics(nics)) {
+  BusyHost(int nics, bool on_gpu) : job(with_nics(nics)) {
     world.set({});
     for (int channel = 0; channel < 2 * nics; ++channel)
-      job.connect({.rails = {channel % nics, channel % nics}, .on_gpu = {on_gpu, on_gpu}, .ll128 = ll128});
+      job.connect({.rails = {channel % nics, channel % nics}, .on_gpu = {on_gpu, on_gpu}});
     healthy_seconds_ = burst();
     EXPECT_LT(healthy_seconds_, 1.02 * kBurstSeconds);
   }
@@ -224,9 +223,9 @@ TEST_P(DetourSpeed, IsNearTheBoundFromTheThirdBurstOn) {
   // A slow link is the same at either end.
   for (int faulty_host = percent == 0 ? 0 : 1; faulty_host < 2; ++faulty_host) {
     BusyHost host(nics, on_gpu);
-    host.job.memory.far_nics_reach_gpus = percent == 0;
     host.world.inflict(host.world.fabric.nic(faulty_host, 0), percent == 50   ? Fault::Half
                                                               : percent == 10 ? Fault::Tenth
+                                                              : on_gpu        ? Fault::Silent
                                                                               : Fault::Dead);
     const double bound = nics / (nics - 1 + percent / 100.0);
     std::vector<double> ratios(5);
@@ -240,18 +239,11 @@ TEST_P(DetourSpeed, IsNearTheBoundFromTheThirdBurstOn) {
 INSTANTIATE_TEST_SUITE_P(Simulated, DetourSpeed,
                          ::testing::Combine(::testing::Values(2, 8), ::testing::Values(50, 10, 0), ::testing::Bool()));
 
-TEST(StandIn, TakesTwiceTheTimeUnderLl128) {
-  BusyHost host(4, /*on_gpu=*/true, /*ll128=*/true);
-  host.world.inflict(host.world.fabric.nic(1, 0), Fault::Dead);
-  host.burst();
-  EXPECT_NEAR(host.burst(), 2, 0.1);
-}
-
-TEST(StandIn, DeliversWhatASenderHasLeftBehindWhileOtherMemoryIsDeregistered) {
+TEST(Staging, DeliversWhatASenderHasLeftBehindWhileOtherMemoryIsDeregistered) {
   BusyHost host(2, /*on_gpu=*/true);
-  host.world.inflict(host.world.fabric.nic(1, 0), Fault::Dead);
+  host.world.inflict(host.world.fabric.nic(1, 0), Fault::Silent);
   host.burst();
-  host.world.fabric.nic(1, 1).loopback_speed = 1e-3;
+  host.world.fabric.nic(1, 0).loopback_speed = 1e-3;
   auto& [sender, receiver] = host.job.connections.front().sides;
   sender.closes_when_done = true;
   host.job.queue(1e-6, 512 << 10);
@@ -263,14 +255,38 @@ TEST(StandIn, DeliversWhatASenderHasLeftBehindWhileOtherMemoryIsDeregistered) {
 }
 
 // Towards a host with more NICs, the second port of a fused device has a further path.
-TEST(StandIn, IsNoPortOfTheOwnFusedDevice) {
+TEST(Staging, IsNotNeededByAnyPortOfTheOwnFusedDevice) {
   World world(0);
   world.set({});
   std::vector<const verbs::Port*> by_path;
   for (const int rail : {0, 1, 1, 2}) by_path.push_back(verbs::port_named(world.fabric.nic(0, rail).name));
   const auto ports = nccl_net::EndPorts::of(by_path, 2);
   EXPECT_EQ(ports.near, first_paths(3));
-  EXPECT_EQ(ports.stand_in, only_path(3));
+}
+
+TEST(SpareKeys, LastOnlyAsLongAsADetour) {
+  BusyHost host(4, /*on_gpu=*/false);
+  const Fabric& fabric = host.world.fabric;
+  const size_t nccls = 2 * host.job.connections.size() * 8 * NcclBuffer::kBytes;
+  EXPECT_LT(fabric.registered_bytes(), nccls + nccls / 100);
+  host.world.inflict(host.world.fabric.nic(1, 0), Fault::Dead);
+  host.burst();
+  EXPECT_GT(fabric.registered_bytes(), nccls + nccls / 2);
+  host.world.mend();
+  for (int burst = 0; burst < 30; ++burst, host.world.pause(0.5)) host.burst();
+  EXPECT_LT(fabric.registered_bytes(), nccls + nccls / 100);
+}
+
+TEST(SpareKeys, GiveWayToANewConnection) {
+  BusyHost host(4, /*on_gpu=*/false);
+  host.world.inflict(host.world.fabric.nic(1, 0), Fault::Tenth);
+  for (int burst = 0; burst < 3; ++burst) host.burst();
+  ASSERT_GT(host.job.memory.detoured_bytes, 0U);
+  host.world.fabric.lockable_bytes = host.world.fabric.registered_bytes();
+  host.job.queue(1e-3, 512 << 10);
+  host.world.run(host.job, 1e-4);
+  host.job.connect({.rails = {1, 1}});
+  host.burst();
 }
 
 // Its process is stopped, so not even its service takes completions and posts receives.

@@ -14,9 +14,9 @@ namespace theseus::simulated {
 namespace {
 
 #if defined(__SANITIZE_THREAD__) || defined(__SANITIZE_ADDRESS__)
-constexpr const char* kSeeds = "1-40";
+constexpr int kSeedDivisor = 10;
 #else
-constexpr const char* kSeeds = "1-400";
+constexpr int kSeedDivisor = 1;
 #endif
 constexpr uint64_t kLongestSleepNs = 20'000'000;
 constexpr int kJobLevels = 3;
@@ -27,13 +27,11 @@ std::string history;  // of this run
 bool reported = false;
 Dma plain_dma;
 
-Ip control_ip(int host) { return {0, 1, host == 0}; }
-
 // What lasts as long as the process must exist before the first run, so that all runs are alike.
 void start_process() {
   setenv("THESEUS_IB_CLASSES", "0,32,64,96,128,160", 1);
   reload_settings();
-  for (const int host : {0, 1}) World::address_of(host);
+  for (int end = 0; end < 2 * (1 + kMostNics); ++end) World::address_of(end % 2, end / 2);
   (void)verbs::Service::get().value();
   (void)nccl_net::records_of(0, 0);
   (void)Egress::for_this_host();
@@ -48,9 +46,9 @@ void report(const std::string& problem) {
   if (!std::exchange(reported, true)) ADD_FAILURE() << problem << ", after:\n" << history;
 }
 
-void for_seeds(const std::function<void(uint64_t)>& run) {
+void for_seeds(const std::function<void(uint64_t)>& run, int count) {
   const char* const seeds = std::getenv("THESEUS_TEST_SEEDS");
-  const std::string range = seeds == nullptr ? kSeeds : seeds;
+  const std::string range = seeds == nullptr ? "1-" + std::to_string(count / kSeedDivisor) : seeds;
   const uint64_t last = std::stoull(range.substr(range.find('-') + 1));
   for (uint64_t seed = std::stoull(range); seed <= last && !::testing::Test::HasFailure(); ++seed) {
     SCOPED_TRACE("THESEUS_TEST_SEEDS=" + std::to_string(seed));
@@ -67,8 +65,8 @@ ProcessServer& World::server() {
   return *started;
 }
 
-Address World::address_of(int host) {
-  const sockaddr_in address = control_ip(host).to_sockaddr();
+Address World::address_of(int host, int network) {
+  const sockaddr_in address = ip_of(host, network).to_sockaddr();
   return server().listen_at(Address::from_sockaddr(reinterpret_cast<const sockaddr*>(&address))).value();
 }
 
@@ -91,6 +89,7 @@ World::World(uint64_t seed) : random_(seed) {
 
 World::~World() {
   fabric.dma = &plain_dma;
+  fabric.lockable_bytes = kernel.most_sockets = SIZE_MAX;
   mend();
   const auto is_clean = [this] { return fabric.objects() == idle_objects_ && kernel.open_sockets() == idle_sockets_; };
   kernel.run(100, is_clean);
@@ -237,8 +236,8 @@ void World::disturb_hosts() {
     }
   } else if (kind == 1) {
     note("the control network loses packets for " + std::to_string(seconds));
-    kernel.mute.insert(control_ip(host));
-    after(seconds, [this, host] { kernel.mute.erase(control_ip(host)); });
+    kernel.mute.insert(ip_of(host));
+    after(seconds, [this, host] { kernel.mute.erase(ip_of(host)); });
   } else if (kind == 2) {
     pause_polling(host, seconds);
   } else {
@@ -254,7 +253,7 @@ void World::pause_polling(int host, double seconds) {
 
 void World::cut_control_network() {
   note("the control network is cut");
-  kernel.mute = {control_ip(0), control_ip(1)};
+  kernel.mute = {ip_of(0), ip_of(1)};
 }
 
 void World::mend() {

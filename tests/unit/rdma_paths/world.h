@@ -12,8 +12,9 @@
 
 namespace theseus::simulated {
 
-// Calls `run` for the seeds of THESEUS_TEST_SEEDS=FIRST-LAST, or for CI's, until one fails.
-void for_seeds(const std::function<void(uint64_t)>& run);
+// Calls `run` for the seeds of THESEUS_TEST_SEEDS=FIRST-LAST, or for the first `count`, until one fails. A
+// sanitizer gets a tenth of those.
+void for_seeds(const std::function<void(uint64_t)>& run, int count = 400);
 // Whether report() was called in this run.
 bool has_problem();
 
@@ -38,8 +39,9 @@ class World {
   World& operator=(const World&) = delete;
 
   static ProcessServer& server();
-  // On the control network.
-  static Address address_of(int host);
+  // Over TCP, NIC n has the network n + 1. The control network is 0.
+  static Ip ip_of(int host, int network = 0) { return {network, 1, host == 0}; }
+  static Address address_of(int host, int network = 0);
 
   int draw(int count) { return static_cast<int>(random_() % static_cast<uint64_t>(count)); }
   bool one_in(int count) { return draw(count) == 0; }
@@ -73,6 +75,8 @@ class World {
   void disturb_fabric();
   // Fails a queue pair whose peer has data under way, after a short fault of its NIC.
   void interrupt_a_transfer();
+  // Unless mend() comes first.
+  void after(double seconds, std::function<void()> event);
   // Within `seconds`, unless mend() comes first.
   void sometime(double seconds, std::function<void()> event);
   void pause_polling(int host, double seconds);
@@ -85,7 +89,6 @@ class World {
   uint64_t poll_ns = 2'000;  // between two turns of a polling thread
 
  private:
-  void after(double seconds, std::function<void()> event);
   void apply(Nic& nic, Fault fault, int change);
   void flap(Nic& nic, double period, int times);
   void fail_a_pair();

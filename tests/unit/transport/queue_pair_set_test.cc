@@ -96,7 +96,7 @@ TEST(QueuePairSet, APathThatHasFailedForOthersStallsSooner) {
 }
 
 TEST(QueuePairSet, NothingOpensWhileThePortIsDownOrTheSetIsParked) {
-  Driven set({});
+  Driven set({.has_fallback = true});
   set.want(1, {});
   set.bring_up(1);
   set.set_port(0, Status::remote("down"));
@@ -108,6 +108,25 @@ TEST(QueuePairSet, NothingOpensWhileThePortIsDownOrTheSetIsParked) {
   EXPECT_EQ(set.after(5000), "destroy 2, ");
   set.want(1, {});
   EXPECT_EQ(set.actions(), "open 3, ");
+}
+
+TEST(QueuePairSet, APairOutlivesAFlapUnlessAnotherPathHasJustWorked) {
+  Driven set({.paths = 2});
+  set.want(3, {});
+  set.bring_up(1);
+  set.bring_up(2);
+  set.after(1000);
+  set.set_port(0, Status::remote("down"));
+  EXPECT_EQ(set.after(1000), "failed 0, ");
+  set.set_port(0, {});
+  EXPECT_EQ(set.after(1000), "recovered 0, ");
+  ++set.find(1)->posted;
+  set.set_port(0, Status::remote("down"));
+  EXPECT_EQ(set.after(50), "failed 0, probe 2, ");
+  ++set.find(2)->acknowledged;
+  set.after(50);
+  set.set_port(0, Status::remote("down"));
+  EXPECT_EQ(set.actions(), "destroy 1, ");
 }
 
 TEST(QueuePairSet, APairOfAnEarlierClassStaysUntilItIsLongUnused) {
