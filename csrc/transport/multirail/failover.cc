@@ -74,7 +74,7 @@ void RailFailover::add(RailSendPort* port, const PeerRails& rails) {
   ++ports_;
   const size_t next = (pair + 1) % peer.paths.size();
   for (const size_t each : {pair, next}) {
-    if (!context_.like_plain_tcp) open_spare(own.peer, peer, each);
+    if (!context_.like_plain_tcp || context_.paced()) open_spare(own.peer, peer, each);  // for the receipts
   }
   // Without reconnection no spare opens later, so the further pairs of these two NICs get theirs now.
   if (!context_.reconnects) {
