@@ -33,7 +33,8 @@ std::atomic<Logger> nccl_logger{nullptr};
 // After a successful init, one of these is set.
 std::atomic<Devices*> own_devices{nullptr};
 std::atomic<const site::Plugin*> wrapped_plugin{nullptr};
-// Otherwise this may be.
+// Otherwise these may be.
+std::atomic<const site::Plugin*> unwrapped_plugin{nullptr};
 std::atomic<const std::string*> init_obstacle{nullptr};
 
 void note_obstacle(const std::string& why) {
@@ -366,9 +367,18 @@ Status start_own_transport() {
   return {};
 }
 
-// The site's table, except that the function which takes a traffic class gets the program's.
+// The site's table, except that the function which takes a traffic class gets the program's, and that the fused
+// devices of an earlier load are hidden.
 template <class Table>
 Table untouched(Table table) {
+  if constexpr (requires { table.data_path; }) {
+    if (table.data_path.fuse_devices != nullptr) {
+      table.count_devices = [](int* count) { return unwrapped_plugin.load()->count_shown(count); };
+      table.data_path.fuse_devices = [](int* device, int* parts) {
+        return unwrapped_plugin.load()->fuse(device, parts);
+      };
+    }
+  }
   if constexpr (requires { table.finalize; }) {
     table.init = [](void** context, uint64_t communicator, CommunicatorConfig* config, Logger logger, void* profiler) {
       CommunicatorConfig for_site = config_for_site(class_in(config));
@@ -390,6 +400,7 @@ bool wrap(Table& own, const Table& of_site) {
   const std::string obstacle = Process::get().ok() ? plugin.obstacle() : Process::get().status().message();
   if (!obstacle.empty()) {
     leave_to_site(of_site.name, obstacle);
+    unwrapped_plugin = &plugin;
     own = untouched(of_site);
     return false;
   }
@@ -482,6 +493,7 @@ const void* offer_table(const void* of_site, const Table& table) {
 void forget_fused_devices() {
   if (Devices* const devices = own_devices) devices->forget_fused();
   if (const site::Plugin* const site = wrapped_plugin) site->hide_fused();
+  if (const site::Plugin* const site = unwrapped_plugin) site->hide_fused();
 }
 
 const void* net_table(int version, const char* name, const void* of_site) {

@@ -195,9 +195,10 @@ def test_preloading_leaves_the_sites_library_closed_if_unwanted_or_unsafe(
     assert (found, "its own malloc" in warning) == (["Theseus", False], True)
 
 
-def test_the_sites_devices_are_the_same_after_a_reload(library: str, site: dict) -> None:
+@pytest.mark.parametrize("settings", [{}, {"SITE_OFFLOAD": "1"}], ids=["wrapped", "alone"])
+def test_the_sites_devices_are_the_same_after_a_reload(library: str, site: dict, settings: dict) -> None:
     life = "def life(p): return [p.devices(), p.fuse([0, 1]), p.fuse([2, 3]), p.devices(), p.finalize()][:4]"
-    found, _ = ask(library, site | {"SITE_FUSES": "1"}, life, "print([life(load()), life(load())])")
+    found, _ = ask(library, site | settings | {"SITE_FUSES": "1"}, life, "print([life(load()), life(load())])")
     assert found == [[4, 4, 5, 6]] * 2
 
 
@@ -278,34 +279,26 @@ def test_a_healthy_wrapper_forwards(library: str, site: dict, tmp_path: Path, ve
 @pytest.mark.parametrize(
     "case",
     [
-        "dead",
-        "lost_acknowledgement",
-        "lost_pieces",
-        *(pytest.param(each, marks=pytest.mark.realtime) for each in ("slow", "lanes_die")),
+        *("closed_during_detours", "closed_with_stuck_lanes", "aborted_during_a_detour", "lanes_die", "lost_pieces"),
+        pytest.param("slow", marks=pytest.mark.realtime),
     ],
 )
-def test_the_wrapper_heals(library: str, site: dict, case: str, memory: dict) -> None:
+def test_the_wrappers_detours(library: str, site: dict, case: str, memory: dict) -> None:
     wrapped(library, site | memory, case)
 
 
 @pytest.mark.realtime
-@pytest.mark.parametrize("case", ["closed_during_a_detour", "no_loopback"])
-def test_the_wrapper_closes_without_harm_to_other_devices(library: str, site: dict, case: str) -> None:
-    wrapped(library, site | {"SITE_GPUS": "1"}, case)
+def test_a_device_that_cannot_send_to_itself_gets_no_detour(library: str, site: dict) -> None:
+    wrapped(library, site | {"SITE_GPUS": "1"}, "no_loopback")
 
 
 def test_a_slow_call_of_the_sites_plugin_stops_no_other_connection(library: str, site: dict) -> None:
     wrapped(library, site, "blocked_call")
 
 
-def test_the_wrapper_waits_for_late_ranks(library: str, site: dict) -> None:
-    wrapped(library, site, "late_ends")
-
-
-@pytest.mark.parametrize("case", ["lost_message", "no_path", "dead_card", "shared_buffer"])
-def test_what_cannot_be_healed_safely_is_an_error(library: str, site: dict, case: str) -> None:
-    memory = {} if case == "no_path" else {"SITE_GPUS": "1"}
-    wrapped(library, site | memory | {"THESEUS_HEARTBEAT_TIMEOUT": "0.5"}, case)
+@pytest.mark.parametrize("case", ["stalled", "failing"])
+def test_a_dead_device_is_left_to_the_sites_plugin(library: str, site: dict, case: str) -> None:
+    wrapped(library, site | {"THESEUS_HEARTBEAT_TIMEOUT": "0.2"}, case)
 
 
 @pytest.mark.parametrize("killed", ["sender", "receiver"])

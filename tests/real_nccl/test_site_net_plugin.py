@@ -31,7 +31,7 @@ def test_nccl_takes_the_wrapper_in_the_sites_version(release, tmp_path):
 
 
 @pytest.mark.realtime
-def test_a_job_on_the_sites_plugin_outlives_a_slow_and_a_dead_nic(newest, tmp_path):
+def test_a_job_on_the_sites_plugin_avoids_a_slow_nic(newest, tmp_path):
     if missing():
         pytest.skip(f"{missing()[0]}: install pyroute2 and run as root")
 
@@ -47,7 +47,7 @@ def test_a_job_on_the_sites_plugin_outlives_a_slow_and_a_dead_nic(newest, tmp_pa
     with Cluster(newest, hosts=2, ranks_per_host=2, rate="20Mbit") as cluster:
         settings = {"NCCL_NET_PLUGIN": build_sockets(tmp_path / "site.so", 12), "NCCL_NET": "Sockets"}
         settings |= {"SITE_NICS": ",".join(cluster.bed.shape.interfaces()), "NCCL_PROTO": "Simple"}
-        settings |= {"NCCL_SOCKET_IFNAME": "=mgmt0", "THESEUS_AGENT": "off", "THESEUS_HEARTBEAT_TIMEOUT": "1.5"}
+        settings |= {"NCCL_SOCKET_IFNAME": "=mgmt0", "THESEUS_AGENT": "off"}
         cluster.start(
             "site_plugin.ranks.sums_until_stopped",
             UNDER_THESEUS,
@@ -58,8 +58,6 @@ def test_a_job_on_the_sites_plugin_outlives_a_slow_and_a_dead_nic(newest, tmp_pa
         cluster.until(lambda: 0.4 < share_of_first_nic() < 0.6)
         cluster.bed.cap(0, 0, 0.1)
         cluster.until(lambda: share_of_first_nic() < 0.25)
-        cluster.bed.cap(0, 0, 0)
-        cluster.until(lambda: share_of_first_nic() < 0.01)
         cluster.bed.cap(0, 0, 1)
         cluster.until(lambda: share_of_first_nic() > 0.4)
         (tmp_path / "stop").touch()

@@ -23,7 +23,8 @@ from abi.net_cases import fails
 from benchmarks.verbs import net_harness as net
 from benchmarks.verbs.net_harness import End, Plugin, transfer, until
 
-UP, SILENT, FAILING, DEAD_CARD, DEAF, LOSSY, NO_LOOPBACK = range(7)
+UP, SILENT, FAILING, LOSSY, NO_LOOPBACK = range(5)
+FORCE_DETOURS = 3  # its place among the virtual functions of nccl::NetPlugin
 MESSAGE = 128 << 10
 MIXED = [0, 1, MESSAGE, 127, 0, MESSAGE - 1, 40_001, 4096]
 ON_GPUS = "SITE_GPUS" in os.environ
@@ -38,6 +39,10 @@ def site(name: str) -> Any:
 class GpuPlugin(Plugin):
     """Gives the plugin an inaccessible address in place of each buffer's."""
 
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.shift_of: dict[int | None, int] = {}
+
     def pair(self, source: int = 0, destination: int = 0) -> tuple[c.c_void_p, c.c_void_p]:
         ends = super().pair(source, destination)
         self.device_of = {ends[0].value: source, ends[1].value: destination}
@@ -48,10 +53,11 @@ class GpuPlugin(Plugin):
         reserve.restype = c.c_void_p
         site("gpu")[device] = reserve(None, len(buffer), 0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, None)
         site("gpu_alias")[device] = c.addressof(buffer)
+        self.shift_of[end.value] = site("gpu")[device] - c.addressof(buffer)
         return super().register(end, type(buffer).from_address(site("gpu")[device]), kind)
 
     def on_gpu(self, end: c.c_void_p, address: int) -> int:
-        return address + site("gpu")[self.device_of[end.value]] - site("gpu_alias")[self.device_of[end.value]]
+        return address + self.shift_of[end.value]
 
     def isend(self, end: c.c_void_p, address: int, *rest: Any) -> c.c_void_p | None:
         return super().isend(end, self.on_gpu(end, address), *rest)
@@ -138,21 +144,6 @@ def healthy(plugin: Plugin) -> None:
         plugin.connect(bytes(net.HANDLE_BYTES))
 
 
-def late_ends(plugin: Plugin) -> None:
-    """Neither a receiver that is late or paused nor a late sender is taken for a dead device."""
-
-    def wait(step: Any) -> None:
-        end = time.monotonic() + float(os.environ["THESEUS_HEARTBEAT_TIMEOUT"]) / 2
-        until(lambda: step() or time.monotonic() > end or None)
-
-    with connection(plugin) as (sender, receiver):
-        objects = site("objects")[0]
-        send, receive = partial(sender.send, iter([100])), partial(receiver.receive, iter([100]))
-        for step in (send, receive, send):
-            wait(step)
-        assert (until(receive), until(send), site("objects")[0]) == (100, 100, objects)
-
-
 def slow(plugin: Plugin) -> None:
     """A slow device loses its share to all the others, and gets it back. The lanes then close without open requests."""
     with connection(plugin) as (sender, receiver):
@@ -166,28 +157,84 @@ def slow(plugin: Plugin) -> None:
     assert site("objects")[0] == site("cancelled")[0] == 0
 
 
-def closed_during_a_detour(plugin: Plugin) -> None:
-    """No request of a healthy device is cancelled."""
-    with connection(plugin) as (sender, receiver):
-        site("ns_per_byte")[0] = 200
-        until(lambda: shares(sender, receiver)[0] < 0.5 or None)
-    assert site("cancelled")[0] == 0
+def force_detours() -> None:
+    """As the plugin's check does, so that no case depends on measured rates. It holds for later connections too."""
+    library = c.CDLL(sys.argv[1])
+    library.theseusNetControl.restype = c.POINTER(c.POINTER(c.c_void_p))
+    control = library.theseusNetControl()
+    assert c.CFUNCTYPE(c.c_bool, c.c_void_p)(control[0][FORCE_DETOURS])(control)
+
+
+@contextmanager
+def detour(plugin: Plugin) -> Iterator[list[End]]:
+    with connection(plugin) as ends:
+        force_detours()
+        until(lambda: min(shares(*ends)) > 0.1 or None)
+        yield ends
+
+
+def until_only(objects: int, ends: list[End]) -> None:
+    until(lambda: transfer(*ends, [100]) or site("objects")[0] == objects or None)
+
+
+def closed_during_detours(plugin: Plugin) -> None:
+    """Beside a lasting connection, others end at every stage of a detour. They leave nothing, and cancel nothing."""
+    with detour(plugin) as lasting:
+        objects, descriptors = site("objects")[0], len(os.listdir("/proc/self/fd"))
+        for messages in range(60):
+            with connection(plugin) as ends:
+                transfer(*ends, [MESSAGE] * messages)
+        until_only(objects, lasting)
+        until(lambda: len(os.listdir("/proc/self/fd")) <= descriptors or None)
+        with detour(plugin):
+            pass
+    assert site("objects")[0] == site("cancelled")[0] == 0
+
+
+def closed_with_stuck_lanes(plugin: Plugin) -> None:
+    """Lanes with requests outlive their connection and its communicator, until their device is back."""
+    other = type(plugin)(sys.argv[1], int(sys.argv[2]))
+    with detour(plugin) as lasting:
+        objects = site("objects")[0]
+        with detour(other) as ends:
+            site("link")[2] = SILENT
+            transfer(*ends, [MESSAGE] * 8)
+        site("link")[2] = SILENT
+        other.finalize()
+        assert site("objects")[0] > objects
+        assert site("finalized")[0] == 0
+        site("link")[2] = UP
+        until_only(objects, lasting)
+        until(lambda: transfer(*lasting, [100]) or site("finalized")[0] == 1 or None)
+    assert site("objects")[0] == site("cancelled")[0] == 0
+
+
+def aborted_during_a_detour(plugin: Plugin) -> None:
+    """Only NCCL's own requests are cancelled, as they would be without the wrapper."""
+    with detour(plugin) as lasting:
+        objects = site("objects")[0]
+        with detour(plugin) as (sender, receiver):
+            site("link")[1:] = [SILENT] * 3
+            before = site("bytes")[0]
+            send, receive = partial(sender.send, iter([MESSAGE])), partial(receiver.receive, iter([MESSAGE]))
+            until(lambda: receive() or send() or site("bytes")[0] > before or None)
+        until_only(objects, lasting)
+        assert site("cancelled")[0] <= 2  # the message's start, at each end
 
 
 def lanes_die(plugin: Plugin) -> None:
-    """The slow device finishes what the others have begun."""
-    with connection(plugin) as (sender, receiver):
-        site("ns_per_byte")[0] = 200
-        until(lambda: shares(sender, receiver)[0] < 0.5 or None)
+    """The own device finishes what the others have begun. Their lanes stay open until no other connection is left."""
+    with detour(plugin) as (sender, receiver):
         site("link")[1:] = [SILENT, FAILING, SILENT]
         until_direct(sender, receiver)
+        assert site("cancelled")[0] == 0
+    assert site("objects")[0] == 0
 
 
 def lost_pieces(plugin: Plugin) -> None:
-    """Pieces are resent although their sends have completed."""
-    with connection(plugin) as (sender, receiver):
-        site("link")[:] = [FAILING, UP, UP, UP]
-        until(lambda: min(shares(sender, receiver)[1:]) > 0 or None)
+    """Another lane carries pieces that are lost although their sends have completed."""
+    with detour(plugin) as (sender, receiver):
+        every_kind_of_call(sender, receiver)
         site("link")[1:3] = [LOSSY] * 2
         transfer(sender, receiver, MIXED * 4)
 
@@ -215,75 +262,28 @@ def blocked_call(plugin: Plugin) -> None:
             site("blocks")[0] = 0
 
 
-def dead(plugin: Plugin) -> None:
-    """Devices fail in mid-stream, in each way and down to one, and return."""
-
-    def change_links(state: int, received: int) -> None:
-        if received in (5, 20, 30):
-            site("link")[received // 10] = state
-
-    for state in (SILENT, FAILING, DEAF):
-        with connection(plugin) as (sender, receiver):
-            transfer(sender, receiver, MIXED * 6, partial(change_links, state))
-            assert shares(sender, receiver)[1] >= 1
-            every_kind_of_call(sender, receiver)
-            site("link")[:] = [UP] * 4
-            until(lambda: shares(sender, receiver)[0] > 0.05 or None)
-            every_kind_of_call(sender, receiver)
-
-
-def with_offers(sender: End, receiver: End) -> None:
-    """Leaves one receive posted, of which the site's sender knows."""
-    receive, send = partial(receiver.receive, iter([100] * 2)), partial(sender.send, iter([100]))
-    until(lambda: (receive(), send())[1])
-
-
-def lost_acknowledgement(plugin: Plugin) -> None:
-    """The send ends although NCCL has no reason to call the receiver again."""
+def stalled(plugin: Plugin) -> None:
+    """However long NCCL's connection stands still, it stays open, and no other device repeats its messages."""
     with connection(plugin) as (sender, receiver):
-        with_offers(sender, receiver)
-        site("link")[0] = DEAF
-        send = partial(sender.send, iter([100]))
-        until(lambda: (send(), receiver.receive(iter([])))[1])
-        until(send)
-        transfer(sender, receiver, MIXED)
+        objects, site("link")[0] = site("objects")[0], SILENT
+        send, receive = partial(sender.send, iter([MESSAGE])), partial(receiver.receive, iter([MESSAGE]))
+        end = time.monotonic() + 10 * float(os.environ["THESEUS_HEARTBEAT_TIMEOUT"])
+        while time.monotonic() < end:
+            assert (receive(), send()) == (None, None)
+        site("link")[0] = UP
+        until(lambda: (receive(), send(), sender.done == receiver.done == 2 or None)[2])
+        assert (list(site("bytes")), site("objects")[0]) == ([100 + MESSAGE, 0, 0, 0], objects)
+    assert site("cancelled")[0] == 0
 
 
-def both_fail(sender: End, receiver: End, words: str) -> None:
-    with fails(net.REMOTE_ERROR, words):
-        transfer(sender, receiver, [100] * 4)
-    for step in (sender.send, receiver.receive):
-        with fails(net.REMOTE_ERROR, "cannot be healed safely"):
-            until(partial(step, iter([100])))
-
-
-def lost_message(plugin: Plugin) -> None:
+def failing(plugin: Plugin) -> None:
+    """The error of the site's plugin is NCCL's at once."""
     with connection(plugin) as (sender, receiver):
-        with_offers(sender, receiver)
-        site("link")[0], site("completes_early")[0] = SILENT, 1
-        until(partial(sender.send, iter([100])))
-        site("completes_early")[0] = 0
-        both_fail(sender, receiver, "may have reused its buffer")
-
-
-def no_path(plugin: Plugin) -> None:
-    with connection(plugin) as ends:
-        site("link")[:] = [SILENT] * 4
-        both_fail(*ends, "no other device reaches")
-
-
-def dead_card(plugin: Plugin) -> None:
-    with connection(plugin) as ends:
-        site("link")[0] = DEAD_CARD
-        both_fail(*ends, "cannot send to itself")
-
-
-def shared_buffer(plugin: Plugin) -> None:
-    with connection(plugin) as (_, other), connection(plugin) as (sender, receiver):
-        for end in (other, receiver):
-            Plugin.register(plugin, end.end, other.buffer)
         site("link")[0] = FAILING
-        both_fail(sender, receiver, "NCCL_NET_SHARED_BUFFERS=0")
+        with fails(net.REMOTE_ERROR, "isend of the site's plugin Sockets"):
+            sender.send(iter([100]))
+        with fails(net.REMOTE_ERROR, "at the other end, isend"):
+            until(partial(receiver.receive, iter([100])))
 
 
 if __name__ == "__main__":

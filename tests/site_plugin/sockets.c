@@ -16,15 +16,14 @@
 #include <unistd.h>
 
 enum { kDevices = 8, kGrouped = 8, kRequests = 256, kGpu = 2, kSystemError = 2, kInvalidUsage = 5, kRemoteError = 6 };
-// Only a dead card also stops a device's connections to itself. A deaf device gets no acknowledgements.
-// A lossy device completes its sends and drops them.
-enum { kUp, kSilent, kFailing, kDeadCard, kDeaf, kLossy, kNoLoopback };
+// No state but the last affects a device's connections to itself. A lossy device completes its sends and drops them.
+enum { kUp, kSilent, kFailing, kLossy, kNoLoopback };
 
 // Tests read and set these. The arrays are by the sender's device.
 int64_t site_link[kDevices], site_ns_per_byte[kDevices], site_bytes[kDevices];
-int64_t site_completes_early, site_source, site_destination, site_flushes, site_class;
+int64_t site_source, site_destination, site_flushes, site_class;
 _Atomic int64_t site_blocks;  // 1: the next registration makes it 2, and waits until it is 0
-_Atomic int64_t site_objects, site_cancelled;
+_Atomic int64_t site_objects, site_cancelled, site_finalized;
 // By device: the only GPU memory that it may register, and where this plugin can access that.
 int64_t site_gpu[kDevices], site_gpu_alias[kDevices];
 
@@ -239,8 +238,8 @@ static int is_due(End* end, int bytes) {
 }
 
 static void advance_sender(End* end) {
-  const int64_t link = end->to_itself && site_link[end->device] != kDeadCard ? kUp : site_link[end->device];
-  if (link == kFailing || link == kDeadCard) end->error = kRemoteError;
+  const int64_t link = end->to_itself ? kUp : site_link[end->device];
+  if (link == kFailing) end->error = kRemoteError;
   if (end->to_itself && site_link[end->device] == kNoLoopback) end->error = kRemoteError;
   if (link == kSilent || link == kLossy || end->error != 0) return;
   for (; end->moved < end->posted; ++end->moved, end->bytes = 0) {
@@ -248,7 +247,7 @@ static void advance_sender(End* end) {
     if (!is_due(end, next->header[1]) || !move(end, 1, next->header, 0, sizeof next->header, &end->bytes)) break;
     if (!move(end, 1, next->data[0], sizeof next->header, next->header[1], &end->bytes)) break;
   }
-  while (link != kDeaf && move(end, 0, &end->offers[end->offered % kRequests], 0, sizeof(Offer), &end->offer_bytes)) {
+  while (move(end, 0, &end->offers[end->offered % kRequests], 0, sizeof(Offer), &end->offer_bytes)) {
     end->offer_bytes = 0;
     if (end->offers[end->offered % kRequests].count > 0) {
       ++end->offered;
@@ -332,7 +331,7 @@ static int test(Request* request, int* done, int* sizes) {
   End* const end = request->end;
   assert(end != NULL);
   end->sends ? advance_sender(end) : advance_receiver(end);
-  *done = request->missing == 0 || (end->sends && (site_completes_early || is_lossy(end)));
+  *done = request->missing == 0 || (end->sends && is_lossy(end));
   if (!*done) return end->error;
   if (sizes != NULL) memcpy(sizes, request->offer.sizes, request->offer.count * sizeof(int));
   request->end = NULL;
@@ -342,6 +341,7 @@ static int test(Request* request, int* done, int* sizes) {
 static int finalize(void* context) {
   if (context == NULL) return 0;  // NCCL 2.28 calls it after a failed init too
   CHECK_CONTEXT;
+  ++site_finalized;
   return 0;
 }
 

@@ -13,6 +13,12 @@ Result<std::shared_ptr<End>> DirectEnd::establish() {
   return std::shared_ptr<End>(ready ? shared_from_this() : nullptr);
 }
 
+void DirectEnd::close() {
+  link_ = nullptr;
+  counted_.reset();
+  settle_lingering();
+}
+
 Result<void*> DirectEnd::register_memory(const Memory& memory) {
   const std::lock_guard lock(mutex_);
   const Status added = link_->add(&memories_.emplace_back(memory));
@@ -38,6 +44,7 @@ Result<Request*> DirectEnd::flush(std::span<const Buffer> buffers) {
 }
 
 Result<bool> DirectEnd::test(Request& request, int* sizes) {
+  advance_lingering();
   const std::lock_guard lock(mutex_);
   const bool done = link_->test(static_cast<Passed&>(request).of_site, sizes);
   THESEUS_TRY(link_->status());

@@ -18,7 +18,7 @@ class DirectEnd final : public End, public std::enable_shared_from_this<DirectEn
   Result<std::shared_ptr<End>> establish();
 
   Status open() override { return link_->status(); }
-  void close() override { link_ = nullptr; }
+  void close() override;
   Result<void*> register_memory(const Memory& memory) override;
   void deregister_memory(void* region) override;
   Result<Request*> post(std::span<const Buffer> buffers) override;
@@ -33,6 +33,7 @@ class DirectEnd final : public End, public std::enable_shared_from_this<DirectEn
   Result<Request*> pass_on(void* of_site);
 
   const Nic nic_;
+  std::optional<ConnectionOfNccl> counted_{std::in_place};
   std::mutex mutex_;
   std::list<Memory> memories_;
   std::deque<Passed> requests_;

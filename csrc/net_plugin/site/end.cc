@@ -3,8 +3,6 @@
 #include <fcntl.h>
 #include <unistd.h>
 
-#include <set>
-
 #include "base/env.h"
 #include "base/hash.h"
 #include "net_plugin/rdma/memory.h"
@@ -13,21 +11,8 @@
 namespace theseus::nccl_net::site {
 namespace {
 
-// In heartbeat timeouts. By default the patience outlasts the 34 s for which an RDMA NIC retries.
-constexpr double kStallTimeouts = 0.2;
-constexpr double kPatienceTimeouts = 6;
+constexpr double kStallTimeouts = 0.2;  // of the heartbeat
 constexpr size_t kLargestSlot = 256 << 10;
-
-// The buffers of all wrapped connections, with their devices.
-struct RegisteredBuffers {
-  std::mutex mutex;
-  std::multiset<std::pair<int, void*>> all;
-};
-
-RegisteredBuffers& registered_buffers() {
-  static auto& buffers = *new RegisteredBuffers;
-  return buffers;
-}
 
 }  // namespace
 
@@ -35,8 +20,7 @@ WrappedEnd::WrappedEnd(std::shared_ptr<Control> control, const Access& access, s
     : End(std::move(control)),
       access_(access),
       nics_(std::move(nics)),
-      stall_ns_(static_cast<uint64_t>(1e9 * kStallTimeouts * settings::heartbeat_timeout())),
-      patience_ns_(static_cast<uint64_t>(1e9 * kPatienceTimeouts * settings::heartbeat_timeout())) {}
+      stall_ns_(static_cast<uint64_t>(1e9 * kStallTimeouts * settings::heartbeat_timeout())) {}
 
 Status WrappedEnd::open() {
   control_->listen([weak = weak_from_this()](const std::optional<Frame>& frame) {
@@ -47,39 +31,59 @@ Status WrappedEnd::open() {
 
 void WrappedEnd::hear(const std::optional<Frame>& frame) {
   other_has_left_ = !frame.has_value();
-  if (!frame.has_value() || !failure_.ok()) return;
+  other_has_closed_ |= !frame.has_value() || frame->type == kClosed;
+  if (!frame.has_value() || frame->type == kClosed) return;
   WireReader in(frame->payload);
   if (frame->type == kFailure) {
-    failure_ = failure(Status::remote("at the other end, " + frame->payload));
+    if (failure_.ok()) failure_ = failure(Status::remote("at the other end, " + frame->payload));
   } else if (!take(frame->type, in) || !in.ok()) {
     fail(malformed());
   }
 }
 
 void WrappedEnd::close() {
-  const auto lock = enter();
-  failure_ = Status::usage("the connection is closed");
-  for (size_t lane = 0; lane < kMaxPaths; ++lane) {
-    if (Link::discard(std::move(link_of_lane(lane)))) std::ignore = pinned_.release();
+  {
+    const auto lock = enter();
+    failure_ = Status::usage("the connection is closed");
+    finish_copies();
+    own_.reset();
+    for (const Memory& memory : regions_) release(memory);
+    regions_.clear();
+    claim_.reset();
+    control_->send(kClosed, {});
   }
-  loopback_.reset();
-  own_.reset();
-  unpin();
-  for (const Memory& memory : regions_) release(memory);
+  linger(shared_from_this());
+  counted_.reset();
+  settle_lingering();
+}
+
+bool WrappedEnd::settle(bool cancels) {
+  const auto lock = enter();
+  if (loopback_ != nullptr) loopback_->advance();
+  if (loopback_ != nullptr && (cancels || loopback_->ready() || (!loopback_->status().ok() && loopback_->idle()))) {
+    loopback_.reset();
+  }
+  if (loopback_ != nullptr && !blocked_loopback_.has_value()) blocked_loopback_.emplace(id_of(0), id_of(0));
+  if (drain_lanes(cancels) || loopback_ != nullptr) return false;
+  blocked_loopback_.reset();
   control_->close();
+  return true;
+}
+
+// Before NCCL takes back a buffer of an open request, as in an abort. Both ends of a copy are here, so only a dead card
+// keeps it from ending. It is then cancelled, like NCCL's own requests on that card.
+void WrappedEnd::finish_copies() {
+  const uint64_t end_ns = now_ns() + stall_ns_;
+  while (loopback_ != nullptr && loopback_->busy()) {
+    loopback_->advance();
+    if (!loopback_->status().ok() || now_ns() > end_ns) loopback_.reset();
+  }
 }
 
 void WrappedEnd::fail(const Status& why) {
   if (!failure_.ok()) return;
   failure_ = failure(why);
   control_->send(kFailure, why.message());
-}
-
-void WrappedEnd::check_own_link() {
-  if (own_ == nullptr || own_->status().ok()) return;
-  const Code code = own_->status().code();
-  const bool is_of_network = code == Code::SystemError || code == Code::RemoteError || code == Code::Timeout;
-  if (!is_of_network || nics_.size() == 1 || other_has_left_ || control_->may_have_ended()) fail(own_->status());
 }
 
 NicId WrappedEnd::id_of(size_t path) const {
@@ -96,10 +100,6 @@ Result<void*> WrappedEnd::register_memory(const Memory& memory) {
   if (memory.dmabuf >= 0) kept.dmabuf = fcntl(memory.dmabuf, F_DUPFD_CLOEXEC, 0);
   if (memory.dmabuf >= 0 && kept.dmabuf < 0) return Status::from_errno("cannot keep a dma-buf (see ulimit -n)", errno);
   Memory& region = regions_.emplace_back(kept);
-  {
-    const std::lock_guard shared(registered_buffers().mutex);
-    registered_buffers().all.emplace(nics_[0].device, memory.data);
-  }
   Status added = own_ != nullptr && own_->ready() ? own_->add(&region) : Status();
   if (added.ok()) return &region;
   release(region);
@@ -110,7 +110,10 @@ Result<void*> WrappedEnd::register_memory(const Memory& memory) {
 void WrappedEnd::deregister_memory(void* region) {
   if (region == nullptr) return;
   const auto lock = enter();
-  if (uses(region)) fail(Status::usage("the buffer of an open request was deregistered"));
+  if (uses(region)) {
+    fail(Status::usage("the buffer of an open request was deregistered"));
+    finish_copies();
+  }
   release(*static_cast<Memory*>(region));
   regions_.remove_if([region](const Memory& each) { return &each == region; });
 }
@@ -125,17 +128,6 @@ void WrappedEnd::forget(const Memory& memory) {
 void WrappedEnd::release(const Memory& memory) {
   forget(memory);
   if (memory.dmabuf >= 0) ::close(memory.dmabuf);
-  auto& [mutex, all] = registered_buffers();
-  const std::lock_guard lock(mutex);
-  all.erase(all.find({nics_[0].device, memory.data}));
-}
-
-// A plugin may give the connections that share a buffer one key, and its transport may have no connections to close.
-bool WrappedEnd::shares_keys() const {
-  const std::lock_guard lock(registered_buffers().mutex);
-  return nics_[0].uses_rdma && std::ranges::any_of(regions_, [this](const Memory& memory) {
-           return registered_buffers().all.count({nics_[0].device, memory.data}) > 1;
-         });
 }
 
 bool WrappedEnd::needs_loopback(const void* region) const {
@@ -155,7 +147,8 @@ Loopback& WrappedEnd::loopback() {
 }
 
 void WrappedEnd::advance_loopback() {
-  if (loopback_ == nullptr && (reaches_memory() || now_ns() < loopback_retry_ns_)) return;
+  if (loopback_is_useless_ && !loopback_->busy()) return;
+  if (loopback_ == nullptr && (reaches_memory() || BlockedPath::exists(id_of(0), id_of(0)))) return;
   loopback().advance();
   Status status = loopback_->status();
   if (loopback_->ready() && !std::exchange(loopback_works_, true)) {
@@ -169,10 +162,8 @@ void WrappedEnd::advance_loopback() {
       "no detour reaches the GPU, because " + nics_[0].name + " cannot send to itself: " + status.message();
   if (loopback_->busy() || (loopback_works_ && !loopback_->status().ok())) return fail({status.code(), line});
   warn_process_once(line);
-  loopback_.reset();
   loopback_works_ = false;
-  loopback_retry_ns_ = now_ns() + loopback_pause_ns_;
-  loopback_pause_ns_ *= 2;
+  loopback_is_useless_ = true;
 }
 
 bool WrappedEnd::pin(size_t paths) {

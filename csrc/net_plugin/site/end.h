@@ -11,7 +11,7 @@
 
 namespace theseus::nccl_net::site {
 
-class WrappedEnd : public End, public std::enable_shared_from_this<WrappedEnd> {
+class WrappedEnd : public End, public Lingering, public std::enable_shared_from_this<WrappedEnd> {
  public:
   // `nics`: from Plugin::nics_from().
   WrappedEnd(std::shared_ptr<Control> control, const Access& access, std::vector<Nic> nics);
@@ -22,22 +22,25 @@ class WrappedEnd : public End, public std::enable_shared_from_this<WrappedEnd> {
   void close() override;
   Result<void*> register_memory(const Memory& memory) override;
   void deregister_memory(void* region) override;
+  bool settle(bool cancels) override;
+  void* context() const override { return access_.context; }
 
  protected:
   // With the lock. It must not call the site's plugin. False if the frame is malformed.
   virtual bool take(uint32_t kind, WireReader& in) = 0;
-  virtual std::unique_ptr<Link>& link_of_lane(size_t lane) = 0;
+  // With the lock, after close(): completes the lanes' requests, and closes those that have none left, or all. Returns
+  // whether some are still open, and calls unpin() once none of them needs its slots.
+  virtual bool drain_lanes(bool cancels) = 0;
   // Whether an open request has a buffer in this region.
   virtual bool uses(const void* region) const = 0;
 
   std::unique_lock<FrameLock> enter() { return std::unique_lock(lock_); }
   // Also tells the other end.
   void fail(const Status& why);
-  // Fails if the own link has an error that no other path can mend.
-  void check_own_link();
+  void check_own_link() { own_->status().ok() ? void() : fail(own_->status()); }
   // For a wait that only the control session can end, so that the site's plugin would not tell of a dead peer.
   bool seems_deserted() const {
-    return other_has_left_ || (!control_->answers() && control_->may_have_ended() && control_->is_unreachable());
+    return other_has_closed_ || (!control_->answers() && control_->may_have_ended() && control_->is_unreachable());
   }
   NicId id_of(size_t path) const;
 
@@ -47,7 +50,6 @@ class WrappedEnd : public End, public std::enable_shared_from_this<WrappedEnd> {
   void advance_loopback();
   Loopback& loopback();
   bool reaches_memory() const;
-  bool shares_keys() const;
 
   // Gives each of `paths` lanes its slots.
   bool pin(size_t paths);
@@ -57,10 +59,10 @@ class WrappedEnd : public End, public std::enable_shared_from_this<WrappedEnd> {
 
   const Access access_;
   const std::vector<Nic> nics_;
-  const uint64_t stall_ns_;     // after which a link that should move is suspected
-  const uint64_t patience_ns_;  // after which a connection that cannot be healed fails
+  const uint64_t stall_ns_;  // after which a lane that should move is suspected
   Status failure_;
-  bool other_has_left_ = false;  // and all its frames are taken
+  bool other_has_closed_ = false;  // and has announced all its pieces
+  bool other_has_left_ = false;    // it no longer lingers either
   std::unique_ptr<Link> own_;
   size_t slot_bytes_ = 0;  // 0: nothing is pinned
 
@@ -68,16 +70,18 @@ class WrappedEnd : public End, public std::enable_shared_from_this<WrappedEnd> {
   void hear(const std::optional<Frame>& frame);
   void forget(const Memory& memory);
   void release(const Memory& memory);
+  void finish_copies();
 
   FrameLock lock_{[this](const std::optional<Frame>& frame) { hear(frame); }};
   std::list<Memory> regions_;
-  const PinnedBuffer::Claim claim_;
+  std::optional<ConnectionOfNccl> counted_{std::in_place};  // these two until close()
+  std::optional<PinnedBuffer::Claim> claim_{std::in_place};
   std::unique_ptr<PinnedBuffer> pinned_;
   std::array<Memory, kMaxPaths> lane_memory_;
   std::unique_ptr<Loopback> loopback_;
   bool loopback_works_ = false;
-  uint64_t loopback_retry_ns_ = 0;
-  uint64_t loopback_pause_ns_ = patience_ns_;  // it doubles, because each attempt may leave a link open
+  bool loopback_is_useless_ = false;  // it stays open, since it may have a request
+  std::optional<BlockedPath> blocked_loopback_;
 };
 
 }  // namespace theseus::nccl_net::site

@@ -36,11 +36,6 @@ Link::~Link() {
   if (listener_ != nullptr) plugin_.finish.close_listener(listener_);
 }
 
-bool Link::discard(std::unique_ptr<Link> link) {
-  if (link == nullptr || !link->status_.ok() || link->open_requests_ == 0) return false;
-  return link.release()->established_;
-}
-
 Status Link::error(Code code, const char* call) const {
   return {code, std::string(call) + " of the site's plugin " + plugin_.name + " has returned error " +
                     std::to_string(static_cast<int>(code)) + " on " + nic_.name};
@@ -100,7 +95,7 @@ Link::Columns Link::columns_of(std::span<const Buffer> buffers) {
   return all;
 }
 
-// NCCL's hint that a receive needs no completion is not passed on: only a completion tells what need not be resent.
+// NCCL's hint that a receive needs no completion is not passed on: the sender waits to hear of its arrival.
 void* Link::post(std::span<const Buffer> buffers) {
   auto [data, sizes, short_sizes, tags, regions, events] = columns_of(buffers);
   if (!status_.ok()) return nullptr;
@@ -140,12 +135,6 @@ bool Link::test(void*& request, int* sizes) {
 Loopback::Loopback(const Access& access, const Nic& nic)
     : in_(std::make_unique<Link>(access, nic, "", /*greets=*/true)),
       out_(std::make_unique<Link>(access, nic, in_->handle(), /*greets=*/true)) {}
-
-// An open greeting may stay. An open copy must be cancelled, because it accesses NCCL's buffer.
-Loopback::~Loopback() {
-  if (!out_->ready()) Link::discard(std::move(out_));
-  if (!in_->ready()) Link::discard(std::move(in_));
-}
 
 uint64_t Loopback::copy(const Buffer& to, const Buffer& from) {
   copies_.push_back({Half{to}, Half{from}});

@@ -16,20 +16,17 @@ class Link {
   // Listens if `handle` is empty, and else connects to it. A plugin may connect over another network than the
   // device's, so with `greets` a link is ready only when a first message has crossed it.
   Link(const Access& access, const Nic& nic, std::string_view handle, bool greets);
-  // Deregisters and closes, which is the only way to cancel a request.
+  // Deregisters and closes. That may harm other connections unless it is idle() (lingering.h).
   ~Link();
   Link(const Link&) = delete;
   Link& operator=(const Link&) = delete;
-
-  // For a link whose device still works. If a connection closes with open requests, the plugin for EFA ends all others
-  // of that device. So such a link stays open for good. True if its buffers must then stay too.
-  static bool discard(std::unique_ptr<Link> link);
 
   std::string handle() const { return {handle_.data(), handle_.size()}; }
   // Advances the set-up, and returns ready().
   bool establish();
   bool ready() const { return established_ && status_.ok(); }
   const Status& status() const { return status_; }
+  bool idle() const { return open_requests_ == 0; }
 
   // Its failure leaves the link usable.
   Status add(const Memory* memory);
@@ -69,9 +66,6 @@ class Link {
 class Loopback {
  public:
   Loopback(const Access& access, const Nic& nic);
-  ~Loopback();
-  Loopback(const Loopback&) = delete;
-  Loopback& operator=(const Loopback&) = delete;
 
   void advance();
   bool ready() const { return in_->ready() && out_->ready(); }
@@ -80,6 +74,7 @@ class Loopback {
   uint64_t copy(const Buffer& to, const Buffer& from);
   bool has_copied(uint64_t ticket) const { return ticket <= copied_; }
   bool busy() const { return !copies_.empty(); }
+  bool idle() const { return in_->idle() && out_->idle(); }
   Link& in() { return *in_; }
   Link& out() { return *out_; }
 

@@ -11,6 +11,7 @@ Opening::~Opening() {
 
 Result<std::shared_ptr<End>> Opening::advance(const Access& access, int device,
                                               const std::function<Result<std::shared_ptr<Control>>()>& meet) {
+  advance_lingering();
   if (end_ == nullptr) {
     const Result<std::shared_ptr<Control>> control = meet();
     if (!control.ok()) return control.status();

@@ -10,6 +10,7 @@
 
 #include "net_plugin/abi.h"
 #include "net_plugin/end.h"
+#include "net_plugin/site/lingering.h"
 
 namespace theseus::nccl_net::site {
 
@@ -48,7 +49,10 @@ struct Plugin {
       version_8 = &table;
     }
     if constexpr (requires { table.finalize; }) {
-      finalize = table.finalize;
+      finalize = [&table](void* context) {
+        finalize_after_lingering(context, [&table, context] { table.finalize(context); });
+        return Code::Success;
+      };
       set_attributes = table.set_attributes;
       listen = [&table](Access& by, auto... rest) { return table.listen(by.context, rest...); };
       connect = [&table](Access& by, auto... rest) { return table.connect(by.context, rest...); };
@@ -64,7 +68,7 @@ struct Plugin {
 
   // Why it cannot be wrapped; empty if it can.
   std::string obstacle() const;
-  // This device, and then those that can stand in for it: at most kMaxPaths.
+  // This device, and then those that can relieve it: at most kMaxPaths.
   Result<std::vector<Nic>> nics_from(int device) const;
 
   // NCCL takes all devices of a plugin that it has just loaded for physical ones, but the site's library stays loaded.
@@ -82,7 +86,7 @@ struct Plugin {
   TestAndClose finish = {};
   const Plugin8* version_8 = nullptr;  // either this or the next, to send and receive
   const DataPath* later = nullptr;
-  Code (*finalize)(void* context) = nullptr;
+  std::function<Code(void* context)> finalize;
   Code (*set_attributes)(void* context, void* attributes) = nullptr;
 
  private:

@@ -3,8 +3,11 @@
 // NCCL's buffers go to the *own link*, a connection of the site's plugin on the devices that NCCL has chosen. Messages
 // are numbered for each tag. Of a *divided* message, the own link carries only the start. The rest travels in *pieces*
 // between pinned buffers, over *lanes*: further connections of that plugin, one for each path. A divided message is
-// sent only when its receive is posted, so a piece never waits in a lane. Its send is done only when it has arrived, so
-// any part can be resent.
+// sent only when its receive is posted, so a piece never waits in a lane. The receiver posts a lane's slot only for a
+// piece that the sender has announced, so an idle lane has no request, and can close.
+//
+// The own link is treated as NCCL would treat it: its errors are NCCL's, nothing is resent for it, and it closes when
+// NCCL closes. If a lane stands still, another carries its pieces too. A late one reaches only its own pinned slot.
 //
 // The site's plugin is called only inside NCCL's calls. The watch thread only notes and answers frames.
 #pragma once
@@ -20,7 +23,9 @@ namespace theseus::nccl_net::site {
 
 enum Kind : uint32_t {
   // From the sender.
-  kOpenLink = 16,  // link, attempt, number of paths: close that link, and listen for a new one
+  kOpenLane = 16,  // lane, attempt, number of paths: listen for it, once an earlier one has closed
+  kCloseLane,      // lane
+  kPieces,         // for each lane, how many it is to carry, since it has opened
   kDivide,         // whether, then pairs of a tag and the number of the first message that this concerns
   kAsk,            // for a report
   // From the receiver.
@@ -29,6 +34,7 @@ enum Kind : uint32_t {
   kReport,
   // From either.
   kFailure,  // its text
+  kClosed,   // by NCCL; the end lingers
 };
 
 // Lanes have the numbers of their paths.
@@ -37,8 +43,7 @@ inline constexpr size_t kLaneSlots = 4;
 
 // At the start of a slot. The data follows at kLineBytes.
 struct Label {
-  // The receiver does not post a slot again after Last, so that a lane can close without open requests.
-  enum class Use : uint32_t { Data, Padding, Last };
+  enum class Use : uint32_t { Data, Padding };
 
   Use use = Use::Data;
   int32_t tag = 0;
@@ -53,8 +58,6 @@ struct Report {
   struct Counts {
     uint64_t posted = 0;
     uint64_t arrived = 0;
-    uint64_t due = 0;      // no receive before its own is open on the own link
-    uint64_t off_own = 0;  // it was posted before the own link opened
   };
 
   std::string encode() const;
@@ -64,13 +67,9 @@ struct Report {
     return found == tags.end() ? Counts() : found->second;
   }
 
-  uint32_t attempt = 0;   // of the own link; all earlier ones are closed
-  uint32_t switches = 0;  // kDivide frames so far
-  uint64_t calls = 0;     // by NCCL
-  bool own_open = true;
-  bool own_failed = false;
+  uint32_t switches = 0;        // kDivide frames so far
+  uint64_t calls = 0;           // by NCCL
   bool reaches_memory = false;  // it can place pieces
-  bool shares_keys = false;     // closing the own link may leave its buffers writable
   std::map<int, Counts> tags;
   std::array<uint64_t, kMaxPaths> pieces = {};  // that each open lane has received
 };

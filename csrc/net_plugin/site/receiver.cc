@@ -6,7 +6,7 @@
 
 namespace theseus::nccl_net::site {
 
-// Parts overlap when they are resent.
+// Parts overlap when a second lane carries them.
 void Receiver::Arrival::add(size_t from, size_t to) {
   size_t& end = from <= filled ? filled : beyond[from];
   end = std::max(end, to);
@@ -47,11 +47,17 @@ void Receiver::announce(uint32_t link, uint32_t attempt, const Link& listening) 
 }
 
 bool Receiver::take(uint32_t kind, WireReader& in) {
-  if (kind == kOpenLink) {
-    const auto link = in.number<uint32_t>(), attempt = in.number<uint32_t>(), paths = in.number<uint32_t>();
-    if (paths_ == 0) paths_ = paths;
-    to_reopen_[link] = attempt;
-    return paths == paths_ && paths <= nics_.size() && (link < paths || link == kOwnLink);
+  if (kind == kOpenLane || kind == kCloseLane) {
+    const auto lane = in.number<uint32_t>(), attempt = kind == kOpenLane ? in.number<uint32_t>() : 0;
+    const size_t paths = kind == kOpenLane ? in.number<uint32_t>() : paths_;
+    if (paths > nics_.size() || lane >= paths || (paths_ != 0 && paths != paths_)) return false;
+    paths_ = paths;
+    to_reopen_[lane] = attempt;
+    return true;
+  }
+  if (kind == kPieces) {
+    for (Lane& lane : lanes_) lane.announced = std::max(lane.announced, in.number<uint64_t>());
+    return true;
   }
   if (kind == kDivide) switch_division(in);
   send_report();
@@ -67,7 +73,7 @@ void Receiver::switch_division(WireReader& in) {
     divided_from_[tag] = in.number<uint64_t>();
   }
   for (Operation& receive : open_) {
-    for (size_t index = 0; receive.on_own && index < receive.arrivals.size(); ++index) {
+    for (size_t index = 0; index < receive.arrivals.size(); ++index) {
       Arrival& arrival = receive.arrivals[index];
       if (arrival.number >= divided_from_[receive.buffers[index].tag]) arrival.divided = divides_;
     }
@@ -75,18 +81,14 @@ void Receiver::switch_division(WireReader& in) {
 }
 
 void Receiver::send_report() {
-  for (auto& [tag, counts] : state_.tags) counts.arrived = counts.due = counts.posted;
-  bool is_behind = false;
+  for (auto& [tag, counts] : state_.tags) counts.arrived = counts.posted;
   for (const Operation& receive : open_) {
     for (size_t index = 0; index < receive.arrivals.size(); ++index) {
       Report::Counts& counts = state_.tags[receive.buffers[index].tag];
       if (!receive.has_arrived(index)) counts.arrived = std::min(counts.arrived, receive.arrivals[index].number);
-      if (is_behind) counts.due = std::min(counts.due, receive.arrivals[index].number);
     }
-    is_behind |= receive.request != nullptr && !receive.arrivals.empty();
   }
   state_.reaches_memory = reaches_memory();
-  state_.shares_keys = shares_keys();
   std::ranges::transform(lanes_, state_.pieces.begin(), &Lane::received);
   control_->send(kReport, state_.encode());
   has_news_ = false;
@@ -104,23 +106,22 @@ Receiver::Operation& Receiver::add_operation(std::span<const Buffer> buffers, vo
   added.buffers.assign(buffers.begin(), buffers.end());
   added.arrivals.clear();
   added.request = request;
-  added.on_own = request != nullptr;
-  added.give_up_at_ns = 0;
   return added;
 }
 
 Result<Request*> Receiver::post(std::span<const Buffer> buffers) {
   const auto lock = enter();
   THESEUS_TRY(failure_);
-  void* const request = own_works() ? own_->post(buffers) : nullptr;
-  if (request == nullptr && own_works()) {
+  void* const request = own_->post(buffers);
+  if (request == nullptr) {
     advance();
+    THESEUS_TRY(failure_);
     return nullptr;
   }
   Operation& receive = add_operation(buffers, request);
   for (const Buffer& buffer : buffers) {
     const uint64_t number = state_.tags[buffer.tag].posted++;
-    receive.arrivals.push_back({number, !receive.on_own || (divides_ && number >= divided_from_[buffer.tag])});
+    receive.arrivals.push_back({number, divides_ && number >= divided_from_[buffer.tag]});
   }
   if (divides_) send_report();
   return &receive;
@@ -130,23 +131,10 @@ Result<Request*> Receiver::post(std::span<const Buffer> buffers) {
 Result<Request*> Receiver::flush(std::span<const Buffer> buffers) {
   const auto lock = enter();
   THESEUS_TRY(failure_);
-  void* const request = own_works() ? own_->flush(buffers) : nullptr;
-  if (request == nullptr && own_works()) return nullptr;
-  return &add_operation(buffers, request);
-}
-
-bool Receiver::is_flushed(Operation& flush) {
-  if (flush.on_own && own_works()) return own_->test(flush.request);
-  if (std::exchange(flush.on_own, false)) flush.request = nullptr;
-  if (flush.give_up_at_ns == 0) flush.give_up_at_ns = now_ns() + patience_ns_;
-  loopback().advance();
-  if (!loopback().status().ok() || now_ns() > flush.give_up_at_ns) {
-    fail(Status::system(nics_[0].name + " has failed before it has flushed its writes to the GPU"));
-  }
-  if (!loopback().ready()) return false;
-  if (flush.request != nullptr) return loopback().in().test(flush.request);
-  flush.request = loopback().in().flush(flush.buffers);
-  return flush.request == nullptr && loopback().ready();
+  void* const request = own_->flush(buffers);
+  check_own_link();
+  THESEUS_TRY(failure_);
+  return request == nullptr ? nullptr : &add_operation(buffers, request);
 }
 
 void Receiver::test_own(Operation& receive) {
@@ -171,14 +159,16 @@ bool Receiver::is_received(Operation& receive) {
 }
 
 Result<bool> Receiver::test(Request& request, int* sizes) {
+  advance_lingering();
   const auto lock = enter();
   auto& operation = static_cast<Operation&>(request);
   if (failure_.ok()) advance();
   THESEUS_TRY(failure_);
-  const bool done = operation.arrivals.empty() ? is_flushed(operation) : is_received(operation);
+  const bool done = operation.arrivals.empty() ? own_->test(operation.request) : is_received(operation);
   if (has_news_) send_report();
   if (!done) {
-    if (state_.own_open) check_own_link();
+    check_own_link();
+    THESEUS_TRY(failure_);
     return false;
   }
   for (size_t index = 0; sizes != nullptr && index < operation.arrivals.size(); ++index) {
@@ -192,15 +182,7 @@ Result<bool> Receiver::test(Request& request, int* sizes) {
 void Receiver::advance() {
   ++state_.calls;
   std::erase_if(to_reopen_, [this](const auto& each) { return reopen(each.first, each.second); });
-  if (!state_.own_open && own_->establish()) {
-    has_news_ = state_.own_open = true;
-    for (auto& [tag, counts] : state_.tags) counts.off_own = counts.posted;
-  }
-  if (!own_->status().ok() && !state_.own_failed) {
-    has_news_ = state_.own_failed = true;
-    give_up_at_ns_ = now_ns() + 2 * patience_ns_;  // after a sender that lives, whose error says more
-  }
-  if (state_.own_failed && state_.own_open && now_ns() > give_up_at_ns_) fail(own_->status());
+  check_own_link();
   if (slot_bytes_ > 0) {
     advance_loopback();
     has_news_ |= state_.reaches_memory != reaches_memory();
@@ -216,29 +198,13 @@ void Receiver::advance() {
 }
 
 // False: later.
-bool Receiver::reopen(uint32_t link, uint32_t attempt) {
-  if (link != kOwnLink) {
-    Lane& lane = lanes_[link];
-    // The next lane takes over the slots, so one that has posted them must close. Its last pieces may be here already.
-    advance_lane(link);
-    if (lane.placed < lane.received) return false;
-    if (lane.posted == 0) Link::discard(std::move(lane.link));
-    lane = {};
-    if (!pin(paths_)) return true;
-    lane.link = std::make_unique<Link>(access_, nics_[link], "", /*greets=*/true);
-    announce(link, attempt, *lane.link);
-    return true;
-  }
-  own_.reset();
-  for (Operation& operation : open_) {
-    if (std::exchange(operation.on_own, false)) operation.request = nullptr;
-    for (Arrival& arrival : operation.arrivals) arrival.divided = true;
-  }
-  state_.attempt = attempt;
-  state_.own_open = state_.own_failed = false;
-  has_news_ = true;
-  own_ = std::make_unique<Link>(access_, nics_[0], "", /*greets=*/true);
-  announce(link, attempt, *own_);
+bool Receiver::reopen(uint32_t lane, uint32_t attempt) {
+  Lane& old = lanes_[lane];
+  if (old.link != nullptr && (!old.link->idle() || old.placed < old.announced)) return false;
+  old = {};
+  if (attempt == 0 || !pin(paths_)) return true;
+  old.link = std::make_unique<Link>(access_, nics_[lane], "", /*greets=*/true);
+  announce(lane, attempt, *old.link);
   return true;
 }
 
@@ -255,13 +221,35 @@ void Receiver::advance_lane(size_t index) {
     if (!loopback().has_copied(next.ticket)) break;
     has_news_ |= --std::exchange(next.copying, nullptr)->copies == 0;
   }
-  for (; lane.link->establish() && lane.posted < std::min(lane.placed + kLaneSlots, lane.end); ++lane.posted) {
+  post_slots(index);
+}
+
+void Receiver::post_slots(size_t index) {
+  Lane& lane = lanes_[index];
+  for (; lane.link->establish() && lane.posted < std::min(lane.placed + kLaneSlots, lane.announced); ++lane.posted) {
     const Buffer buffer = slot(index, lane.posted, 0, slot_bytes_);
     void* const request = lane.link->post({&buffer, 1});
     if (request == nullptr) break;
     lane.slots[lane.posted % kLaneSlots].request = request;
   }
-  if (lane.placed == (lane.link->status().ok() ? lane.end : lane.received)) lane = {};
+}
+
+// The sender may wait for a receive for each piece that it has announced.
+bool Receiver::drain_lanes(bool cancels) {
+  for (size_t index = 0; index < paths_; ++index) {
+    Lane& lane = lanes_[index];
+    if (lane.link == nullptr) continue;
+    while (lane.link->test(lane.slots[lane.received % kLaneSlots].request)) ++lane.received;
+    lane.placed = lane.received;
+    if (!other_has_left_) post_slots(index);
+    if (!lane.link->idle()) lane.link->establish();  // tests the greeting
+    const bool is_complete = other_has_closed_ && lane.link->ready() && lane.received == lane.announced;
+    if (cancels || (lane.link->idle() && (is_complete || other_has_left_ || !lane.link->status().ok()))) lane = {};
+  }
+  const auto is_open = [](const Lane& lane) { return lane.link != nullptr; };
+  const auto has_slots = [&](const Lane& lane) { return is_open(lane) && (lane.announced > 0 || !other_has_closed_); };
+  if (std::ranges::none_of(lanes_, has_slots)) unpin();
+  return std::ranges::any_of(lanes_, is_open);
 }
 
 // A piece without an open receive is the repeat of one that has arrived.
@@ -269,7 +257,6 @@ void Receiver::place(size_t index, size_t bytes) {
   Lane& lane = lanes_[index];
   Label label;
   std::memcpy(&label, slot(index, lane.received, 0, 0).data, sizeof label);
-  if (label.use == Label::Use::Last) lane.end = std::min(lane.end, lane.received + kLaneSlots);
   if (label.use != Label::Use::Data) return;
   if (label.offset + bytes > label.message_bytes) return fail(malformed());
   for (Operation& receive : open_) {

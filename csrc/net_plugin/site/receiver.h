@@ -33,8 +33,6 @@ class Receiver final : public WrappedEnd {
     std::vector<Buffer> buffers;
     std::vector<Arrival> arrivals;
     void* request = nullptr;
-    bool on_own = false;
-    uint64_t give_up_at_ns = 0;  // of a flush through the loopback
   };
   struct Lane {
     struct Slot {
@@ -45,36 +43,34 @@ class Receiver final : public WrappedEnd {
 
     std::unique_ptr<Link> link;
     std::array<Slot, kLaneSlots> slots = {};
-    uint64_t posted = 0;  // pieces
+    uint64_t announced = 0;  // pieces
+    uint64_t posted = 0;
     uint64_t received = 0;
     uint64_t placed = 0;
-    uint64_t end = UINT64_MAX;
   };
 
   bool take(uint32_t kind, WireReader& in) override;
-  std::unique_ptr<Link>& link_of_lane(size_t lane) override { return lanes_[lane].link; }
+  bool drain_lanes(bool cancels) override;
   bool uses(const void* region) const override;
   void switch_division(WireReader& in);
   void send_report();
-  bool own_works() const { return state_.own_open && own_->ready(); }
   Operation& add_operation(std::span<const Buffer> buffers, void* request);
   void advance();
   void test_own(Operation& receive);
   bool is_received(Operation& receive);
-  bool is_flushed(Operation& flush);
-  bool reopen(uint32_t link, uint32_t attempt);
+  bool reopen(uint32_t lane, uint32_t attempt);
   void announce(uint32_t link, uint32_t attempt, const Link& listening);
   void advance_lane(size_t index);
+  void post_slots(size_t index);
   void place(size_t index, size_t bytes);
 
   std::list<Operation> open_;
   std::list<Operation> unused_;  // so that a healthy connection allocates nothing
   Report state_;
-  uint64_t give_up_at_ns_ = 0;  // once the own link has failed
   bool has_news_ = false;
   bool divides_ = false;
   std::map<int, uint64_t> divided_from_;    // by tag
-  std::map<uint32_t, uint32_t> to_reopen_;  // the attempts, by link
+  std::map<uint32_t, uint32_t> to_reopen_;  // the attempts, by lane; 0: it only closes
   size_t paths_ = 0;
   std::array<Lane, kMaxPaths> lanes_;
 };

@@ -61,9 +61,8 @@ Result<Request*> Sender::post(std::span<const Buffer> buffers) {
   Stream& stream = streams_[buffers[0].tag];
   if (unused_.empty()) unused_.emplace_back();
   Send& send = unused_.front() = {{this}, buffers[0], stream.posted};
-  stream.refused = !start(send);
-  if (stream.refused) {
-    if (!reopens_) check_own_link();
+  if (!start(send)) {
+    check_own_link();
     if ((divides_ || !is_agreed()) && seems_deserted()) fail(receiver_has_left());
     THESEUS_TRY(failure_);
     return nullptr;
@@ -74,13 +73,7 @@ Result<Request*> Sender::post(std::span<const Buffer> buffers) {
 }
 
 bool Sender::start(Send& send) {
-  const Report::Counts counts = report_.of(send.buffer.tag);
-  if (!is_agreed() || (divides_ && send.number >= counts.posted)) return false;
-  if (!report_.own_open || send.number < counts.off_own) {
-    send.parts.push_back({0, send.buffer.bytes});
-    return true;
-  }
-  if (!own_works()) return false;
+  if (!is_agreed() || (divides_ && send.number >= report_.of(send.buffer.tag).posted)) return false;
   const auto bytes = static_cast<uint32_t>(send.buffer.bytes);
   const Detours::Parts parts = detours_->divide(bytes, only_path(0) | (divides_ ? usable_ : 0));
   Buffer start = send.buffer;
@@ -103,24 +96,24 @@ void Sender::count_posted(size_t path, size_t bytes) {
 }
 
 Result<bool> Sender::test(Request& request, int* sizes) {
+  advance_lingering();
   const auto lock = enter();
   auto& send = static_cast<Send&>(request);
   const auto has_arrived = [&] { return send.parts.empty() || send.number < report_.of(send.buffer.tag).arrived; };
   const auto is_done = [&] {
-    return send.request == nullptr && has_arrived() && (send.ticket == 0 || loopback().has_copied(send.ticket));
+    return send.request == nullptr && has_arrived() &&
+           (send.ticket == 0 || (failure_.ok() && loopback().has_copied(send.ticket)));
   };
   if (failure_.ok() && !is_done()) advance();
   if (!is_done()) {
-    if (!reopens_) check_own_link();
+    check_own_link();
     if (!has_arrived() && seems_deserted()) fail(receiver_has_left());
     THESEUS_TRY(failure_);
     return false;
   }
   if (sizes != nullptr) *sizes = static_cast<int>(send.buffer.bytes);
   Stream& stream = streams_[send.buffer.tag];
-  stream.released = std::max(stream.released, send.number + 1);
   unused_.splice(unused_.begin(), stream.open, std::ranges::find(stream.open, send.number, &Send::number));
-  stalls_ = 0;
   return true;
 }
 
@@ -146,20 +139,17 @@ void Sender::advance() {
       if (send.request == nullptr) continue;
       if (!own_->test(send.request)) break;
       detours_->delivered(0, send.own_bytes);
-      own_stalls_ = stalls_ = 0;
-      ask_at_ns_ = 0;
     }
   }
-  watch_own_link();
   if (slot_bytes_ > 0 || detours_->wanted() != detours_->own() || has_divided_send()) advance_lanes();
   for_paths(loaded, [&](size_t path) { was_busy ? detours_->look(path, now_ns_) : detours_->skip(path, now_ns_); });
-  detours_->set_troubled((troubled_ & ~only_path(0)) | (reopens_ || suspects_own_ ? only_path(0) : 0), now_ns_);
+  detours_->set_troubled(troubled_ & ~only_path(0), now_ns_);
   detours_->review(now_ns_, was_busy);
   if (detours_->active() != was_active) {
     log_detour("the path from " + nics_[0].name + " to " + control_->other().host_name, *detours_);
   }
   // Divided messages wait for reports, so a slow device is better than a detour without the control session.
-  set_division(reopens_ || (detours_->active() && can_detour() && (divides_ || control_->answers())));
+  set_division(detours_->active() && can_detour() && (divides_ || control_->answers()));
 }
 
 void Sender::set_division(bool divides) {

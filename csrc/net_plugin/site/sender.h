@@ -37,8 +37,6 @@ class Sender final : public WrappedEnd {
   struct Stream {
     std::list<Send> open;
     uint64_t posted = 0;
-    uint64_t released = 0;  // NCCL may have reused their buffers
-    bool refused = false;   // NCCL is trying to post the next
   };
   // The attempts to open one link.
   struct Dialling {
@@ -60,18 +58,18 @@ class Sender final : public WrappedEnd {
     std::unique_ptr<Link> link;
     std::array<Slot, kLaneSlots> slots = {};
     uint64_t staged = 0;  // pieces
+    uint64_t announced = 0;
     uint64_t posted = 0;
     uint64_t done = 0;
-    uint64_t end = 0;  // not 0: it is closing
     uint64_t moved_at_ns = 0;
     int stalls = 0;  // reports in a row that lack a piece whose send is done
+    std::unique_ptr<BlockedPath> blocked;
   };
 
   // sender.cc
   bool take(uint32_t kind, WireReader& in) override;
   bool uses(const void* region) const override;
-  bool is_agreed() const { return report_.switches == switches_ && report_.attempt == dialling_[kOwnLink].attempt; }
-  bool own_works() const { return own_ != nullptr && own_->ready() && report_.own_open && !report_.own_failed; }
+  bool is_agreed() const { return report_.switches == switches_; }
   bool can_detour() const { return (usable_ & ~only_path(0)) != 0 && reaches_memory() && report_.reaches_memory; }
   bool has_divided_send() const {
     return any_send([](const Send& send) { return !send.parts.empty(); });
@@ -87,28 +85,19 @@ class Sender final : public WrappedEnd {
   }
 
   // sender_lanes.cc
-  std::unique_ptr<Link>& link_of_lane(size_t lane) override { return lanes_[lane].link; }
-  void dial(uint32_t link);
+  bool drain_lanes(bool cancels) override;
+  void take_report(Report report);
+  void ask_for_report();
   void advance_lanes();
+  void stage_pieces();
+  void announce_pieces();
+  void dial(size_t index);
   void open_lane(size_t index, bool is_wanted);
+  void close_lane(size_t index);
   void advance_lane(size_t index);
-  void drop_lane(size_t index);
   void stage_parts(Send& send);
   void stage(size_t index, const Label& label, size_t bytes, uint64_t ticket = 0);
   size_t piece_bytes(size_t index) const { return std::min(slot_bytes_, dialling_[index].slot_bytes) - kLineBytes; }
-
-  // sender_failover.cc
-  void take_report(Report report);
-  bool own_is_awaited() const;
-  bool may_wait_for_group() const;
-  bool pieces_are_awaited() const;
-  bool has_lost_message() const;
-  std::string obstacle() const;
-  uint64_t longest_stall_ns() const;
-  void watch_own_link();
-  void reopen_own_link();
-  void abandon_own_link();
-  void give_up(const std::string& why);
 
   std::vector<NicId> peer_nics_;
   size_t paths_ = 0;
@@ -122,13 +111,8 @@ class Sender final : public WrappedEnd {
   std::array<Lane, kMaxPaths> lanes_;
   PathSet usable_ = 0;  // lanes
   PathSet troubled_ = 0;
-  bool reopens_ = false;  // the own link was abandoned, and the next is not open at both ends
-  bool suspects_own_ = false;
   uint64_t now_ns_ = 0;  // when NCCL's latest call began
   uint64_t ask_at_ns_ = 0;
-  // Reports in a row that show no progress, although both ends are being called.
-  int own_stalls_ = 0;
-  int stalls_ = 0;
   bool has_asked_ = false;
 };
 

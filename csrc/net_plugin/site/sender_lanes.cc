@@ -6,77 +6,103 @@
 namespace theseus::nccl_net::site {
 namespace {
 
-// The interface cannot cancel a connect, so each attempt may leave something behind in the plugin.
+// A receiver that has no memory for slots is asked ever more rarely.
 constexpr int kMostDialDoublings = 5;
 
 }  // namespace
 
-void Sender::dial(uint32_t link) {
-  Dialling& dialling = dialling_[link];
-  dialling.handle.clear();
+void Sender::take_report(Report report) {
+  const bool was_awaited = std::exchange(has_asked_, false) && report.calls != report_.calls;
+  for (size_t index = 0; index < paths_; ++index) {
+    Lane& lane = lanes_[index];
+    if (was_awaited) ++lane.stalls;
+    if (report.pieces[index] >= lane.done || report.pieces[index] > report_.pieces[index]) lane.stalls = 0;
+  }
+  report_ = std::move(report);
+}
+
+// A plugin may complete a send that is only in a buffer, so only the receiver knows whether a lane moves.
+void Sender::ask_for_report() {
+  if (has_asked_ || now_ns_ < ask_at_ns_) return;
+  control_->send(kAsk, {});
+  has_asked_ = true;
+  ask_at_ns_ = now_ns_ + stall_ns_ / kReportsOfStall;
+}
+
+void Sender::dial(size_t index) {
+  Dialling& dialling = dialling_[index];
+  if (dialling.failures > 0) troubled_ |= only_path(index);
   dialling.again_at_ns = now_ns_ + (2 * stall_ns_ << std::min(dialling.failures++, kMostDialDoublings));
-  control_->send(kOpenLink,
-                 WireWriter().number(link).number(++dialling.attempt).number(static_cast<uint32_t>(paths_)).take());
+  WireWriter out;
+  out.number(static_cast<uint32_t>(index)).number(++dialling.attempt).number(static_cast<uint32_t>(paths_));
+  control_->send(kOpenLane, out.take());
 }
 
 void Sender::advance_lanes() {
   if (!pin(paths_)) return;
   const bool has_pieces = has_divided_send();
   if (detours_->active() || has_pieces) advance_loopback();
+  if (!failure_.ok()) return;
+  if (has_pieces) ask_for_report();
   PathSet wanted = (detours_->wanted() & ~only_path(0)) | (has_pieces || divides_ ? usable_ : 0);
   // The lane on the own devices finishes the divided messages if all others fail.
   if (has_pieces && usable_ == 0) wanted = first_paths(paths_);
   for (size_t index = 0; index < paths_; ++index) open_lane(index, has_path(wanted, index));
-  if (usable_ != 0 && report_.attempt == dialling_[kOwnLink].attempt) {
-    for (auto& [tag, stream] : streams_) {
-      const Report::Counts counts = report_.of(tag);
-      for (Send& send : stream.open) {
-        if (send.number >= counts.arrived && send.number < counts.posted) stage_parts(send);
-      }
+  if (usable_ != 0) stage_pieces();
+  announce_pieces();
+  for (size_t index = 0; index < paths_; ++index) advance_lane(index);
+  if (has_pieces && usable_ == 0 && lanes_[0].link != nullptr && !lanes_[0].link->status().ok()) {
+    fail(lanes_[0].link->status());
+  }
+  if (wanted == 0 && std::ranges::all_of(lanes_, [](const Lane& lane) { return lane.link == nullptr; })) unpin();
+}
+
+void Sender::stage_pieces() {
+  for (auto& [tag, stream] : streams_) {
+    const Report::Counts counts = report_.of(tag);
+    for (Send& send : stream.open) {
+      if (send.number >= counts.arrived && send.number < counts.posted) stage_parts(send);
     }
   }
   if (const auto index = detours_->needs_padding();
       index.has_value() && has_path(usable_, *index) && lanes_[*index].has_room()) {
     stage(*index, {Label::Use::Padding}, std::min<uint64_t>(piece_bytes(*index), detours_->in_flight(0)));
   }
-  for (size_t index = 0; index < paths_; ++index) advance_lane(index);
-  if (wanted == 0 && std::ranges::all_of(lanes_, [](const Lane& lane) { return lane.link == nullptr; })) unpin();
 }
 
-// Or closes it.
+void Sender::announce_pieces() {
+  if (std::ranges::all_of(lanes_, [](const Lane& lane) { return lane.announced == lane.staged; })) return;
+  WireWriter out;
+  for (Lane& lane : lanes_) out.number(lane.announced = lane.staged);
+  control_->send(kPieces, out.take());
+}
+
+// Or closes it. A lane that has failed or stands still stays open with its slots, and others carry its pieces.
 void Sender::open_lane(size_t index, bool is_wanted) {
   Lane& lane = lanes_[index];
   Dialling& dialling = dialling_[index];
   if (lane.link == nullptr && !dialling.handle.empty()) {
     lane.link = std::make_unique<Link>(access_, nics_[index], std::exchange(dialling.handle, {}), /*greets=*/true);
   }
-  if (lane.link != nullptr && lane.link->establish()) {
-    dialling.failures = 0;
-    if (lane.done == lane.staged) lane.moved_at_ns = now_ns_;
-    if (!is_wanted && lane.end == 0) lane.end = lane.staged + kLaneSlots;
-    while (lane.staged < lane.end && lane.has_room()) stage(index, {Label::Use::Last}, 0);
-    // A lane that stands still keeps its slots, so its pieces can be resent without closing it.
-    const bool stands = now_ns_ > lane.moved_at_ns + stall_ns_ || lane.stalls >= kReportsOfStall;
-    troubled_ = (troubled_ & ~only_path(index)) | (stands ? only_path(index) : 0);
-    usable_ = (usable_ & ~only_path(index)) | (stands || lane.end != 0 ? 0 : only_path(index));
-  } else if (lane.staged == 0 && now_ns_ >= dialling.again_at_ns) {
-    if (dialling.failures > 0 && is_wanted) troubled_ |= only_path(index);
-    drop_lane(index);
-    if (is_wanted) dial(static_cast<uint32_t>(index));
+  if (lane.link == nullptr) {
+    if (!is_wanted || now_ns_ < dialling.again_at_ns) return;
+    const bool is_blocked = index > 0 && BlockedPath::exists(id_of(index), peer_nics_[index]);
+    return is_blocked ? void(troubled_ |= only_path(index)) : dial(index);
   }
+  const bool is_ready = lane.link->establish();
+  if (is_ready) dialling.failures = 0;
+  if (is_ready && lane.done == lane.staged) lane.moved_at_ns = now_ns_;
+  const bool stands = is_ready ? now_ns_ > lane.moved_at_ns + stall_ns_ || lane.stalls >= kReportsOfStall
+                               : !lane.link->status().ok() || now_ns_ >= dialling.again_at_ns;
+  troubled_ = (troubled_ & ~only_path(index)) | (stands ? only_path(index) : 0);
+  usable_ = (usable_ & ~only_path(index)) | (is_ready && !stands && is_wanted ? only_path(index) : 0);
+  if (is_ready && !is_wanted && lane.done == lane.staged) close_lane(index);
 }
 
-void Sender::drop_lane(size_t index) {
-  Lane& lane = lanes_[index];
-  if (lane.link == nullptr) return;
-  usable_ &= ~only_path(index);
-  const auto is_copying = [this](const Lane::Slot& each) {
-    return each.ticket != 0 && !loopback().has_copied(each.ticket);
-  };
-  if (std::ranges::any_of(lane.slots, is_copying)) return;
-  for (; lane.done < lane.posted; ++lane.done) detours_->lost(index, lane.slots[lane.done % kLaneSlots].bytes);
-  Link::discard(std::move(lane.link));  // it has failed, or no piece is on its way
-  lane = {};
+void Sender::close_lane(size_t index) {
+  lanes_[index] = {};
+  dialling_[index].again_at_ns = 0;
+  control_->send(kCloseLane, WireWriter().number(static_cast<uint32_t>(index)).take());
   for (auto& [tag, stream] : streams_) {
     for (Send& send : stream.open) {
       for (Part& part : send.parts) part = part.lane == index ? Part{part.offset, part.bytes} : part;
@@ -99,13 +125,31 @@ void Sender::advance_lane(size_t index) {
     if (next.request == nullptr) break;
     count_posted(index, next.bytes);
   }
-  if (lane.end != 0 && (lane.done == lane.end || !lane.link->status().ok())) {
-    dialling_[index].again_at_ns = 0;
-    drop_lane(index);
-  } else if (!lane.link->status().ok()) {
-    troubled_ |= only_path(index);
-    drop_lane(index);
+}
+
+// The receiver may have posted a slot for each piece that was announced.
+bool Sender::drain_lanes(bool cancels) {
+  for (size_t index = 0; index < paths_; ++index) {
+    Lane& lane = lanes_[index];
+    if (lane.link == nullptr) continue;
+    // NCCL has given up their messages, and a copy into the slot may not have been made.
+    for (uint64_t turn = lane.posted; turn < lane.staged; ++turn) {
+      const Label padding{Label::Use::Padding};
+      std::memcpy(slot(index, turn, 0, 0).data, &padding, sizeof padding);
+      lane.slots[turn % kLaneSlots] = {kLineBytes};
+    }
+    if (other_has_left_) lane.staged = lane.posted;
+    const bool is_ready = (!other_has_left_ || !lane.link->idle()) && lane.link->establish();
+    if (is_ready) advance_lane(index);
+    const bool is_complete = is_ready && lane.done == lane.staged;
+    if (cancels || (lane.link->idle() && (is_complete || other_has_left_ || !lane.link->status().ok()))) {
+      lane = {};
+    } else if (lane.blocked == nullptr) {
+      lane.blocked = std::make_unique<BlockedPath>(id_of(index), peer_nics_[index]);
+    }
   }
+  if (std::ranges::all_of(lanes_, [](const Lane& lane) { return lane.staged == 0; })) unpin();
+  return std::ranges::any_of(lanes_, [](const Lane& lane) { return lane.link != nullptr; });
 }
 
 void Sender::stage_parts(Send& send) {
