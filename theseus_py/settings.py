@@ -78,7 +78,9 @@ def restore_defaults(chosen: Callable[[str], bool]) -> None:
     for name in [name for name in os.environ if chosen(name)]:
         del os.environ[name]
     _core.reload_settings()
-    os.environ.update({name: default for name, _, default, source, _ in _rows() if source == "file" and chosen(name)})
+    for name, _, default, source, _ in _rows():
+        if source == "file" and chosen(name):
+            os.environ[name] = "" if name.startswith("NCCL_") else default  # NCCL's defaults are not all values
     _core.reload_settings()
 
 

@@ -6,6 +6,7 @@
 
 #include "base/log.h"
 #include "base/notice.h"
+#include "base/settings/changes.h"
 #include "base/settings/table.h"
 
 namespace theseus {
@@ -18,20 +19,28 @@ std::mutex& table_mutex() {
 // Immutable once published, and never freed: accessors hold no lock.
 std::atomic<const SettingsTable*> current{nullptr};
 std::atomic<bool> has_made_communicator{false};
+std::atomic<bool> has_rejected_addresses{false};
+constexpr std::array kAddressRows{SettingsTable::k_nics, SettingsTable::k_socket_ifname, SettingsTable::k_socket_family,
+                                  SettingsTable::k_comm_id};
 // Null while there are none. A plain pointer, because exit handlers run after the destructors of a thread's objects.
 thread_local SettingOptions* thread_options = nullptr;
 
-// Under table_mutex(). The secret of `earlier` stays if the program has removed it, to hide it from its children.
-const SettingsTable* read_table(const SettingsTable* earlier = nullptr) {
+// These two under table_mutex().
+const SettingsTable* publish(SettingsTable read) {
   static auto* tables = new std::vector<const SettingsTable*>;  // keeps old tables reachable
-  auto* const table = new SettingsTable(SettingsTable::read());
-  tables->push_back(table);
-  SettingsTable::Value& secret = table->values[SettingsTable::k_join_secret];
-  if (earlier != nullptr && secret.given_as.empty()) secret = earlier->values[SettingsTable::k_join_secret];
+  const SettingsTable* const table = tables->emplace_back(new SettingsTable(std::move(read)));
   current.store(table, std::memory_order_release);
   reload_log();
   for (const std::string& warning : table->warnings) warn_of_setting_once(warning);
   return table;
+}
+
+// The secret of `earlier` stays if the program has removed it, to hide it from its children.
+const SettingsTable* read_table(const SettingsTable* earlier = nullptr) {
+  SettingsTable table = SettingsTable::read();
+  SettingsTable::Value& secret = table.values[SettingsTable::k_join_secret];
+  if (earlier != nullptr && secret.given_as.empty()) secret = earlier->values[SettingsTable::k_join_secret];
+  return publish(std::move(table));
 }
 
 const SettingsTable& table() {
@@ -64,10 +73,13 @@ CommSettings CommSettings::take(const CommSettings* parent) {
   if (!has_made_communicator) {
     const std::lock_guard lock(table_mutex());
     if (!has_made_communicator) read_table(current.load(std::memory_order_acquire));
-    has_made_communicator = true;
+  } else if (has_rejected_addresses.exchange(false)) {
+    const std::lock_guard lock(table_mutex());
+    publish(current.load(std::memory_order_acquire)->with_present(kAddressRows));
   }
   SettingsTable renewed = table().renewed(setting_options(), parent == nullptr ? nullptr : &parent->values());
   if (parent == nullptr) renewed.check_names();
+  if (renewed.status.ok()) has_made_communicator = true;  // otherwise none is made, and all can be corrected
   CommSettings own;
   own.table_ = std::make_shared<SettingsTable>(std::move(renewed));
   for (const std::string& warning : own.table_->warnings) warn_of_setting_once(warning);
@@ -91,6 +103,10 @@ Status set_setting_options(SettingOptions options) {
 std::vector<SettingDescription> describe_settings() { return table().renewed(setting_options(), nullptr).describe(); }
 
 bool is_set(const std::string& name) { return !table().given_as(name).empty(); }
+
+std::vector<std::string> changed_settings() { return table().changed(); }
+
+void reject_address_settings() { has_rejected_addresses = true; }
 
 std::vector<std::string> settings_warnings() { return table().warnings; }
 

@@ -75,7 +75,7 @@ const char* word_of(LogLevel level) {
 LogLevel parse_log_level(const std::string& text) {
   const std::string word = upper(text);
   if (word == "VERSION") return LogLevel::Version;
-  if (word == "WARN") return LogLevel::Warn;
+  if (word == "WARN" || word == "ATTN") return LogLevel::Warn;
   if (word == "INFO") return LogLevel::Info;
   if (word == "ABORT") return LogLevel::Abort;
   if (word == "TRACE") return LogLevel::Trace;

@@ -7,10 +7,12 @@
 #include <charconv>
 #include <cstdlib>
 #include <mutex>
+#include <sstream>
 #include <string_view>
 
 #include "base/env.h"
 #include "base/os/per_process.h"
+#include "base/settings/changes.h"
 #include "bootstrap/routing.h"
 
 namespace theseus {
@@ -71,18 +73,16 @@ struct Pattern {
   std::vector<std::string> entries;
 };
 
+// As in NCCL, a blank belongs to the name beside it.
 Pattern parse_pattern(const std::string& text) {
   Pattern pattern;
-  std::string rest = trim(text);
-  if (!rest.empty() && rest[0] == '^') {
-    pattern.negated = true;
-    rest = trim(rest.substr(1));
+  pattern.negated = text.starts_with('^');
+  const std::string rest = text.substr(pattern.negated ? 1 : 0);
+  pattern.whole_names = rest.starts_with('=');
+  std::istringstream entries(rest.substr(pattern.whole_names ? 1 : 0));
+  for (std::string entry; std::getline(entries, entry, ',');) {
+    if (!entry.empty()) pattern.entries.push_back(entry);
   }
-  if (!rest.empty() && rest[0] == '=') {
-    pattern.whole_names = true;
-    rest = trim(rest.substr(1));
-  }
-  pattern.entries = split_list(rest);
   return pattern;
 }
 
@@ -357,16 +357,21 @@ std::string local_rank_of_launcher() {
 
 Result<std::vector<Nic>> listed_nics(const std::vector<Interface>& interfaces) {
   const Result<std::string> list = nics_of_local_rank(settings::nics(), local_rank_of_launcher());
-  if (!list.ok()) return list.status();
-  return resolve_nics(interfaces, *list, settings::socket_family());
+  Result<std::vector<Nic>> nics =
+      list.ok() ? resolve_nics(interfaces, *list, settings::socket_family()) : list.status();
+  if (!nics.ok()) reject_address_settings();
+  return nics;
+}
+
+Result<std::vector<Nic>> nics_by_settings(const std::vector<Interface>& interfaces, const InterfaceRules& rules) {
+  Result<std::vector<Nic>> nics = choose_interfaces(interfaces, rules);
+  if (!nics.ok()) reject_address_settings();
+  return nics;
 }
 
 }  // namespace
 
 Result<std::vector<Nic>> choose_interfaces(const std::vector<Interface>& interfaces, const InterfaceRules& rules) {
-  if (!rules.family.empty() && rules.family != "AF_INET" && rules.family != "AF_INET6") {
-    return Status::argument("NCCL_SOCKET_FAMILY='" + rules.family + "' is neither AF_INET nor AF_INET6");
-  }
   const Pattern pattern = parse_pattern(rules.ifname);
   for (const bool allow_loopback6 : {false, true}) {
     // "", "^" and "=" name nothing, and so choose nothing: as if unset.
@@ -449,7 +454,7 @@ Result<std::vector<Nic>> local_nics(const std::string& gloo_names) {
   if (!settings::nics().empty()) return listed_nics(interfaces.value());
   const InterfaceRules rules = gloo_names.empty() ? rules_from_settings(*interfaces) : InterfaceRules();
   Result<std::vector<Nic>> nics = gloo_names.empty()
-                                      ? choose_interfaces(*interfaces, rules)
+                                      ? nics_by_settings(*interfaces, rules)
                                       : resolve_gloo_names(*interfaces, gloo_names, settings::socket_family());
   // Rails without other evidence pair up by their numbers, and the root's own host may not know which NIC leads to it.
   if (nics.ok() && rules.source.valid()) {
@@ -480,7 +485,7 @@ Result<std::vector<Address>> control_addresses(const std::string& gloo_names) {
   if (!interfaces.ok()) return interfaces.status();
   const bool as_gloo = !gloo_names.empty() && (settings::nics().empty() || settings::socket_ifname().empty());
   auto nics = as_gloo ? resolve_gloo_names(*interfaces, gloo_names, settings::socket_family())
-                      : choose_interfaces(*interfaces, rules_from_settings(*interfaces));
+                      : nics_by_settings(*interfaces, rules_from_settings(*interfaces));
   if (!nics.ok() && !gloo_names.empty()) nics = resolve_gloo_names(*interfaces, gloo_names, settings::socket_family());
   if (!nics.ok()) return nics.status();
   if (!is_routable(nics->front()) && !settings::nics().empty()) {

@@ -97,7 +97,8 @@ def settings_page() -> str:
 sources.
 
 Each communicator [takes these settings when it is made](../guides/lifetimes.md#settings-of-a-communicator): {own}.
-All others, and the files, are read for the last time at the first communicator of the process.
+All others, and the files, are read for the last time at the first communicator of the process. If an interface or
+address has made a communicator fail, the next one reads the settings for those again.
 
 No communicator can be made while one of these has an invalid value or a misspelt name: {strict}.
 Any other invalid value gives a warning and the default. An unknown name that starts with `THESEUS_` gives a warning
@@ -106,9 +107,16 @@ too. Warnings appear in the job's output, also if `NCCL_DEBUG_FILE` is set.
 A duration is written as `90`, `500ms`, `30m`, `1h30m`, `01:30:00` or `never`, and a size as `65536`, `64K` or
 `1.5 GiB`. A path may start with `~/`. A word for on or off is never taken for a path.
 
-A setting that can be on or off accepts `1`, `on`, `true`, `yes`, `enabled` and `0`, `off`, `false`, `no`, `disabled`,
-`none`, in any letter case; for a numeric setting, off means 0. In a file, a line may start with `export`, a value may
-be quoted, and `#` starts a comment. The file must be UTF-8 or UTF-16, and at most 1 MiB.""",
+A setting of Theseus that can be on or off accepts `1`, `on`, `true`, `yes`, `enabled` and `0`, `off`, `false`, `no`,
+`disabled`, `none`, in any letter case; for a numeric setting, off means 0.
+
+A setting whose name starts with `NCCL_` means what it means to NCCL. A number is the integer at the start of the value,
+and letter case, blanks and quotes count. So `NCCL_IB_DISABLE=true` and `NCCL_SOCKET_FAMILY=IPv4` are ignored. A number
+outside its range gives the default, as it does from NCCL 2.32.6 on.
+
+The files follow NCCL's rules too. The first line with a name wins, and a line that starts with `#` is a comment. All
+that follows the `=` is the value. A line with `export` or with blanks around the name is ignored, with a warning. A
+file must be ASCII, or UTF-8 without a byte order mark, and at most 1 MiB.""",
         table(["name", "aliases", "default", "values", "meaning"], rows),
         "The build, the tests and the benchmarks read these variables, which the library ignores:",
         table(["name", "read by"], tools),

@@ -56,8 +56,9 @@ def test_a_job_survives_resets_of_all_its_tcp_connections(tmp_path):
         ({"NCCL_NET_GDR_LEVEL": "SYS"}, "by GPUDirect"),
         ({"NCCL_NET_GDR_LEVEL": "SYS", "NCCL_DMABUF_ENABLE": "0"}, "by GPUDirect"),
         ({}, "through host memory: the distance from RDMA port emulated0 to GPU emu:0 is SYS"),
+        ({"NCCL_NET_GDR_LEVEL": "near"}, "through host memory"),
     ],
-    ids=["dma-buf", "peermem", "far"],
+    ids=["dma-buf", "peermem", "far", "a level that NCCL ignores"],
 )
 def test_gpus_use_gpudirect_where_the_nic_is_near_enough(tmp_path, settings, path):
     log = log_of("on_gpus", tmp_path, **EMULATED, **settings)
@@ -87,8 +88,3 @@ def test_a_send_that_has_returned_survives_an_abrupt_end(failover, tmp_path):
         assert ranks[1].wait_for_end() == -signal.SIGALRM
         ranks[0].tell(count=(tmp_path / "sent").stat().st_size)
         ranks[0].wait_for("done")
-
-
-def test_a_malformed_level_is_named(tmp_path):
-    with start("on_gpus", tmp_path / "log", **EMULATED, NCCL_NET_GDR_LEVEL="near") as ranks:
-        assert any("NCCL_NET_GDR_LEVEL='near'" in report["message"] for report in ranks.wait_for("crash"))

@@ -69,6 +69,11 @@ def test_the_plugin_is_checked_once_and_only_between_hosts(release, tmp_path):
         assert hosts.counts(CHECKS, CARRIES, STAYS) == [0, 1, 0]
 
 
+def test_values_that_nccl_tolerates_keep_the_plugin(hosts):
+    settings = {"NCCL_SOCKET_FAMILY": "IPv4", "NCCL_IB_RETRY_CNT": "13", "NCCL_NET_GDR_LEVEL": "2", "NCCL_IB_TC": "-1"}
+    assert hosts.networks([ACROSS], settings) == ["Theseus"]
+
+
 @rare
 def test_communicators_that_start_together_share_one_check(hosts):
     assert hosts.networks_of("network_cases.sums_after_joint_starts", count=6) == ["Theseus"] * 6
@@ -138,7 +143,7 @@ def test_a_defect_of_the_plugin_never_reaches_the_job(hosts, tmp_path, defect, r
     ("how", "reason"),
     [
         ({"launcher": [*THESEUS, "run", "--no-healing", "--"]}, "THESEUS_HEALING is off"),
-        ({"late": {"NCCL_SOCKET_IFNAME": "=eth1"}}, "NCCL_SOCKET_IFNAME is invalid, or was set after"),
+        ({"late": {"NCCL_SOCKET_IFNAME": "=eth1"}}, "NCCL_SOCKET_IFNAME has changed after"),
         ({"settings": {"NCCL_SOCKET_IFNAME": "=eth0"}}, "only one NIC"),
         ({"settings": {"NCCL_SOCKET_NTHREADS": "2"}}, "lacks several threads"),
         ({"settings": {"NCCL_NET_PLUGIN": "none"}}, "NCCL_NET_PLUGIN is none"),

@@ -49,11 +49,8 @@ TEST(VerbsSelection, DistancesInATopologyFile) {
 }
 
 TEST(VerbsSelection, LevelsOfGpuDirect) {
-  EXPECT_EQ(parse_pci_distance("PXN").value(), PciDistance::Pxb);
-  EXPECT_EQ(parse_pci_distance("nvl").value(), PciDistance::Loc);
-  EXPECT_EQ(parse_pci_distance("phb").value(), PciDistance::Phb);
-  EXPECT_EQ(parse_pci_distance("0").value(), PciDistance::Loc);
-  EXPECT_EQ(parse_pci_distance("5").value(), PciDistance::Sys);
+  EXPECT_EQ(parse_pci_distance("LOC").value(), PciDistance::Loc);
+  EXPECT_EQ(parse_pci_distance("SYS").value(), PciDistance::Sys);
   EXPECT_NE(parse_pci_distance("near").status().message().find("NCCL_NET_GDR_LEVEL='near'"), std::string::npos);
 }
 
@@ -62,11 +59,13 @@ TEST(VerbsSelection, PortsByNcclsList) {
   EXPECT_TRUE(selects_port("mlx5", "mlx5_10", 1));
   EXPECT_TRUE(selects_port("mlx5_1", "mlx5_10", 1));
   EXPECT_FALSE(selects_port("=mlx5_1", "mlx5_10", 1));
-  EXPECT_TRUE(selects_port("=mlx5_0:1, mlx5_1:2:0:3", "mlx5_1", 2));
+  EXPECT_TRUE(selects_port("=mlx5_0:1,mlx5_1:02:0:3", "mlx5_1", 2));
+  EXPECT_FALSE(selects_port("mlx5_0, mlx5_1", "mlx5_1", 1));
   EXPECT_FALSE(selects_port("=mlx5_0:1,mlx5_1:2", "mlx5_1", 1));
   EXPECT_FALSE(selects_port("^=mlx5_1,mlx5_4", "mlx5_4", 1));
   EXPECT_TRUE(selects_port("^=mlx5_1,mlx5_4", "mlx5_40", 1));
-  EXPECT_FALSE(selects_port(",", "mlx5_0", 1));
+  EXPECT_TRUE(selects_port(",", "mlx5_0", 1));
+  EXPECT_FALSE(selects_port("^", "mlx5_0", 1));
 }
 
 // As mlx5 lists them: each address once for RoCE v1 and once for v2.
@@ -87,6 +86,8 @@ TEST(VerbsSelection, GidsByVersionFamilyAndRange) {
   EXPECT_EQ(choose_gid(table, {.range = {}, .roce_version = 1})->index, 4);
   EXPECT_EQ(choose_gid(table, {.family = "AF_INET6", .range = {}})->index, 3);
   EXPECT_EQ(choose_gid(table, {.range = "10.0.0.0/14"})->index, 7);
+  for (const char* const ignored : {"10.0.0.0", "10.0.0.0/33", "ten/8", "fd00::/8"})
+    EXPECT_EQ(choose_gid(table, {.range = ignored})->index, 5) << ignored;
   EXPECT_EQ(choose_gid(table, {.index = 0, .range = {}})->index, 0);
   EXPECT_EQ(text_of(choose_gid(table, {})->gid), "192.168.1.9");
   EXPECT_EQ(choose_gid(table_of({"fe80::1"}), {})->index, 1);
@@ -114,8 +115,6 @@ TEST(VerbsSelection, AMissingGidNamesTheSetting) {
   };
   says({.index = 3, .range = {}}, "unset NCCL_IB_GID_INDEX");
   says({.range = "10.0.0.0/15"}, "no GID for RoCE v2 in NCCL_IB_ADDR_RANGE=10.0.0.0/15");
-  for (const char* const range : {"10.0.0.0", "10.0.0.0/33", "ten/8", "fd00::/129"})
-    says({.range = range}, "is not a subnet");
 }
 
 }  // namespace

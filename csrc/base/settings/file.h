@@ -1,4 +1,4 @@
-// Reads the settings files (nccl.conf), with editors' encodings and shell-style syntax.
+// Reads the settings files (nccl.conf) by the real NCCL's rules.
 #pragma once
 
 #include <map>
@@ -9,14 +9,13 @@ namespace theseus {
 
 using SettingsFileValues = std::map<std::string, std::string>;
 
-// Reads /etc/nccl.conf, then NCCL_CONF_FILE or ~/.nccl.conf. Later lines win.
+// Reads NCCL_CONF_FILE or ~/.nccl.conf, then /etc/nccl.conf. The first line with a name wins.
 //
-// A line is NAME=value, optionally after "export" and with the value in quotes; # outside quotes starts a comment. A
-// file is UTF-8 or UTF-16, and at most 1 MiB. Ignored lines are reported in `warnings`, and added to `ignored`.
+// A line is NAME=value, or a comment that starts with #. Blanks, quotes and a later # belong to the value. A file has
+// at most 1 MiB. Ignored lines that name a setting are reported in `warnings`, and added to `ignored`.
 SettingsFileValues read_settings_files(std::vector<std::string>& warnings, std::vector<std::string>* ignored = nullptr);
 
-// The value that the real NCCL takes from those files; empty if there is none. It knows only plain NAME=value, and the
-// first such line wins.
+// The value in those files; empty if there is none.
 std::string setting_in_nccl_files(const std::string& name);
 
 // `text` without blanks at its ends.

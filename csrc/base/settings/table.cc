@@ -12,6 +12,8 @@
 #include <set>
 #include <utility>
 
+#include "base/settings/nccl_values.h"
+
 namespace theseus {
 namespace {
 
@@ -164,7 +166,7 @@ struct Found {
 std::optional<Found> find_name(const std::string& name, const SettingsFileValues& files) {
   const bool negated = name[0] == '!';
   const std::string plain = negated ? name.substr(1) : name;
-  if (const char* text = std::getenv(plain.c_str())) return Found{plain, trimmed(text), "environment", negated};
+  if (const char* text = std::getenv(plain.c_str())) return Found{plain, text, "environment", negated};
   if (const auto found = files.find(plain); found != files.end()) return Found{plain, found->second, "file", negated};
   return std::nullopt;
 }
@@ -186,6 +188,7 @@ std::optional<Found> find(const Row& row, const SettingsFileValues& files, const
   for (const std::string& name : names_of(row)) {
     // An empty string counts as unset, except for strings, where it is a value.
     auto found = find_name(name, files);
+    if (found && !name.starts_with("NCCL_")) found->text = trimmed(found->text);
     if (found && (is_text(row) || !found->text.empty())) return found;
   }
   return std::nullopt;
@@ -196,19 +199,34 @@ void refuse(SettingsTable& table, const std::string& problem) {
   if (table.status.ok()) table.status = Status::argument(problem);
 }
 
+// Nothing if the value stands for the default.
+Result<std::optional<Value>> value_of(int index, const Found& found) {
+  const Row& row = kRows[index];
+  Value given{found.text, found.name, found.source};
+  if (found.name.starts_with("NCCL_")) {
+    const Result<std::optional<std::string>> meant = meaning_to_nccl(found.name, found.text, !is_text(row));
+    if (!meant.ok()) return meant.status();
+    if (!meant->has_value()) return std::optional<Value>();
+    given.text = meant->value_or("");
+  }
+  THESEUS_TRY(parse_value(index, given));
+  if (found.negated) given.integer = given.integer == 0 ? 1 : 0;
+  if (row.kind == Kind::Bool || row.kind == Kind::Int) given.text = std::to_string(given.integer);  // Python reads it
+  return std::optional(given);
+}
+
 Value read_setting(int index, const SettingOptions& options, SettingsTable& table) {
   const Row& row = kRows[index];
   if (const std::optional<Found> found = find(row, table.files, options)) {
-    Value given{found->text, found->name, found->source};
-    const Status status = parse_value(index, given);
-    if (found->negated) given.integer = given.integer == 0 ? 1 : 0;
-    if (row.kind == Kind::Bool || row.kind == Kind::Int) given.text = std::to_string(given.integer);  // Python reads it
-    if (status.ok()) return given;
-    const std::string problem = found->name + "=" + found->text + " is " + status.message();
-    if (std::ranges::count(kStrict, index) > 0) {
+    const Result<std::optional<Value>> given = value_of(index, *found);
+    if (given.ok() && given->has_value()) return given->value_or(Value());
+    const std::string problem = found->name + "=" + found->text + " is " + given.status().message();
+    if (!given.ok() && std::ranges::count(kStrict, index) > 0) {
       refuse(table, problem + "; correct it or unset it");
-    } else {
-      table.warnings.push_back(problem + "; using " + row.name + "=" + row.default_text);
+    } else if (!given.ok()) {
+      table.warnings.push_back(problem + (found->name.starts_with("NCCL_")
+                                              ? "; it is ignored"
+                                              : std::string("; using ") + row.name + "=" + row.default_text));
     }
   }
   Value value{row.default_text, ""};
@@ -293,10 +311,26 @@ SettingsTable SettingsTable::renewed(const SettingOptions& options, const Settin
     } else if (now.text != values[i].text && name.starts_with("THESEUS_") && i != k_default_agent) {
       // NCCL's variables may be meant for the real NCCL.
       table.warnings.push_back(name +
-                               " has changed, but this process keeps the value that it had at its first communicator");
+                               " has changed, but this process keeps the value that it had at its first "
+                               "communicator; restart it to use the new one");
     }
   }
   return table;
+}
+
+SettingsTable SettingsTable::with_present(std::span<const Index> rows) const {
+  SettingsTable table = *this;
+  for (const Index row : rows) table.values[row] = read_setting(row, {}, table);
+  return table;
+}
+
+std::vector<std::string> SettingsTable::changed() const {
+  SettingsTable scratch{{}, files, {}, {}, {}};
+  std::vector<std::string> names;
+  for (int i = 0; i < kSettings; ++i) {
+    if (read_setting(i, {}, scratch).text != values[i].text) names.emplace_back(kRows[i].name);
+  }
+  return names;
 }
 
 void SettingsTable::check_names() { check_names_of(*this); }

@@ -3,6 +3,7 @@
 
 #include <array>
 #include <cstdint>
+#include <span>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -31,6 +32,10 @@ struct SettingsTable {
 
   // A copy whose PER_COMMUNICATOR rows are read anew; see CommSettings::take(). The files are not, as a disk may hang.
   SettingsTable renewed(const SettingOptions& options, const SettingsTable* parent) const;
+  // A copy in which these rows are read anew.
+  SettingsTable with_present(std::span<const Index> rows) const;
+  // The names of the rows that would get another value now.
+  std::vector<std::string> changed() const;
   // Adds the problems of unknown names. It walks the whole environment, which another thread may be changing.
   void check_names();
   std::vector<SettingDescription> describe() const;

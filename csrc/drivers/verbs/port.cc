@@ -114,7 +114,8 @@ Ports find_ports() {
   found.why_none = Status::system(!found.has_devices  ? "this host has no RDMA device (see ibv_devices)"
                                   : !problems.empty() ? problems.substr(2)
                                                       : "NCCL_IB_HCA='" + settings::ib_hca() +
-                                                            "' selects no RDMA device (see ibv_devices)");
+                                                            "' selects no RDMA device (see ibv_devices); restart the "
+                                                            "process after you have corrected it");
   return found;
 }
 

@@ -4,8 +4,7 @@
 
 #include <algorithm>
 #include <array>
-#include <cctype>
-#include <charconv>
+#include <cstdlib>
 #include <filesystem>
 
 namespace theseus::verbs {
@@ -17,14 +16,14 @@ constexpr size_t kMappedPrefixBytes = 12;
 bool is_ipv4(const Gid& gid) { return std::equal(gid.begin(), gid.begin() + kMappedPrefixBytes, kMappedIpv4.begin()); }
 bool is_link_local(const Gid& gid) { return gid[0] == 0xfe && (gid[1] & 0xc0) == 0x80; }
 
-// Removes the text before the first `separator`, and that, and returns the former without blanks around it.
-std::string_view take_field(std::string_view& text, char separator) {
-  std::string_view field = text.substr(0, text.find(separator));
+// Removes the text before the first `separator`, and that, and returns the former.
+std::string take_field(std::string_view& text, char separator) {
+  const std::string_view field = text.substr(0, text.find(separator));
   text.remove_prefix(std::min(field.size() + 1, text.size()));
-  while (field.starts_with(' ')) field.remove_prefix(1);
-  while (field.ends_with(' ')) field.remove_suffix(1);
-  return field;
+  return std::string(field);
 }
+
+long leading_decimal(const std::string& text) { return std::strtol(text.c_str(), nullptr, 10); }
 
 struct Subnet {
   Gid base = {};
@@ -38,20 +37,17 @@ struct Subnet {
   }
 };
 
-Result<Subnet> parse_subnet(const std::string& range) {
-  Subnet subnet;
-  if (range.empty()) return subnet;
-  std::string_view length = range;
-  const std::string address(take_field(length, '/'));
-  const auto [end, error] = std::from_chars(length.data(), length.data() + length.size(), subnet.bits);
-  bool valid = error == std::errc() && end == length.data() + length.size();
-  if (inet_pton(AF_INET6, address.c_str(), subnet.base.data()) != 1) {
-    subnet.base = kMappedIpv4;
-    subnet.bits += 8 * kMappedPrefixBytes;
-    valid = valid && inet_pton(AF_INET, address.c_str(), &subnet.base[kMappedPrefixBytes]) == 1;
-  }
-  if (valid && subnet.bits <= 8 * sizeof(Gid)) return subnet;
-  return Status::argument("NCCL_IB_ADDR_RANGE='" + range + "' is not a subnet such as 10.0.0.0/8");
+// NCCL ignores a range that is malformed or of the other family.
+Subnet subnet_of(const GidRules& rules) {
+  std::string_view rest = rules.range;
+  const std::string address = take_field(rest, '/');
+  const bool wants_ipv4 = rules.family == "AF_INET";
+  const size_t skipped = wants_ipv4 ? kMappedPrefixBytes : 0;
+  const long bits = leading_decimal(std::string(rest));
+  Subnet subnet{kMappedIpv4, 8 * skipped + static_cast<size_t>(bits)};
+  const bool is_valid = bits > 0 && subnet.bits <= 8 * sizeof(Gid) &&
+                        inet_pton(wants_ipv4 ? AF_INET : AF_INET6, address.c_str(), &subnet.base[skipped]) == 1;
+  return is_valid ? subnet : Subnet();
 }
 
 }  // namespace
@@ -61,15 +57,17 @@ bool selects_port(std::string_view list, std::string_view device, int port) {
   list.remove_prefix(excludes ? 1 : 0);
   const bool exact = list.starts_with('=');
   list.remove_prefix(exact ? 1 : 0);
-  if (list.empty()) return true;
+  bool has_entries = false;
   while (!list.empty()) {
-    std::string_view entry = take_field(list, ',');
-    const std::string_view name = take_field(entry, ':');
-    const std::string_view number = take_field(entry, ':');
+    const std::string entry = take_field(list, ',');
+    std::string_view fields = entry;
+    const std::string name = take_field(fields, ':'), number = take_field(fields, ':');
+    has_entries |= !name.empty();
     const bool named = !name.empty() && (exact ? device == name : device.starts_with(name));
-    if (named && (number.empty() || number == std::to_string(port))) return !excludes;
+    const long wanted = number.empty() ? -1 : leading_decimal(number);
+    if (named && (wanted == -1 || wanted == port)) return !excludes;
   }
-  return excludes;
+  return has_entries == excludes;  // as in NCCL, an empty list names all ports
 }
 
 Result<GidEntry> choose_gid(std::span<const GidEntry> table, const GidRules& rules, std::span<const GidEntry> earlier) {
@@ -85,8 +83,7 @@ Result<GidEntry> choose_gid(std::span<const GidEntry> table, const GidRules& rul
     if (found != table.end()) return *found;
     return Status::system("it has no GID " + std::to_string(rules.index) + ": unset NCCL_IB_GID_INDEX");
   }
-  const Result<Subnet> subnet = parse_subnet(rules.range);
-  if (!subnet.ok()) return subnet.status();
+  const Subnet subnet = subnet_of(rules);
   const auto rank = [&rules](const GidEntry& entry) {
     return std::tuple(is_link_local(entry.gid), is_ipv4(entry.gid) != (rules.family == "AF_INET"),
                       entry.roce_version == 0);
@@ -94,7 +91,7 @@ Result<GidEntry> choose_gid(std::span<const GidEntry> table, const GidRules& rul
   std::optional<GidEntry> best;
   for (const GidEntry& entry : table) {
     const bool fits =
-        (entry.roce_version == 0 || entry.roce_version == rules.roce_version) && subnet->contains(entry.gid);
+        (entry.roce_version == 0 || entry.roce_version == rules.roce_version) && subnet.contains(entry.gid);
     if (fits && (!best || rank(entry) < rank(*best))) best = entry;
   }
   if (best) return *best;
@@ -122,15 +119,8 @@ std::string_view name_of(PciDistance distance) {
 }
 
 Result<PciDistance> parse_pci_distance(std::string_view text) {
-  const auto same_letter = [](char a, char b) { return std::toupper(static_cast<unsigned char>(a)) == b; };
   for (int level = 0; level <= static_cast<int>(PciDistance::Sys); ++level) {
-    const auto distance = static_cast<PciDistance>(level);
-    if (text == std::to_string(level) || std::ranges::equal(text, name_of(distance), same_letter)) return distance;
-  }
-  if (text == "5") return PciDistance::Sys;  // the number that it had in older versions of NCCL
-  // NCCL's other kinds of path, by their place in its order.
-  for (const std::string_view name : {"NVL", "NVB", "C2C", "P2C", "PXN"}) {
-    if (std::ranges::equal(text, name, same_letter)) return name.starts_with('P') ? PciDistance::Pxb : PciDistance::Loc;
+    if (text == name_of(static_cast<PciDistance>(level))) return static_cast<PciDistance>(level);
   }
   return Status::argument("NCCL_NET_GDR_LEVEL='" + std::string(text) + "' is none of LOC, PIX, PXB, PHB and SYS");
 }

@@ -9,6 +9,8 @@
 #include <fstream>
 #include <set>
 
+#include "base/settings/changes.h"
+
 namespace theseus {
 namespace {
 
@@ -57,9 +59,70 @@ TEST_F(Settings, EveryDefaultIsAValidValue) {
   EXPECT_EQ(settings_warnings(), std::vector<std::string>());
 }
 
-TEST_F(Settings, AChoiceInCapitalsKeepsItsSpelling) {
-  set("NCCL_IB_ADDR_FAMILY", "af_inet6");
-  EXPECT_EQ(settings::ib_addr_family(), "AF_INET6");
+TEST_F(Settings, NcclsSettingsMeanWhatTheyMeanToNccl) {
+  const struct {
+    const char *name, *given, *meant;  // null: as if it were not set
+    bool warns = false;
+  } cases[] = {{"NCCL_SOCKET_FAMILY", "IPv4", nullptr, true},
+               {"NCCL_SOCKET_FAMILY", "AF_INET6", "AF_INET6"},
+               {"NCCL_IB_ADDR_FAMILY", "af_inet6", nullptr, true},
+               {"NCCL_SOCKET_IFNAME", "0", nullptr},
+               {"NCCL_IB_HCA", " mlx5_0", " mlx5_0"},
+               {"NCCL_COMM_ID", "host:29500 # root", "host:29500"},
+               {"NCCL_COMM_ID", "[::1]:80/", "[::1]:80"},
+               {"NCCL_COMM_ID", "host", "host:65535"},
+               {"NCCL_IB_RETRY_CNT", "13", nullptr, true},
+               {"NCCL_IB_TIMEOUT", "22 # long", "22"},
+               {"NCCL_IB_TIMEOUT", "\"22\"", nullptr, true},
+               {"NCCL_IB_DISABLE", "true", nullptr, true},
+               {"NCCL_IB_DISABLE", "2", "1"},
+               {"NCCL_IB_MERGE_NICS", "off", nullptr, true},
+               {"NCCL_IB_ECE_ENABLE", "False", "0"},
+               {"NCCL_IB_TC", "-1", nullptr},
+               {"NCCL_IB_TC", "0", "0"},
+               {"NCCL_IB_SL", "AUTO", nullptr},
+               {"NCCL_IB_GID_INDEX", "auto", "-1"},
+               {"NCCL_IB_ADAPTIVE_ROUTING", "2", "1"},
+               {"NCCL_IB_DATA_DIRECT", "-1", "0"},
+               {"NCCL_IB_PCI_RELAXED_ORDERING", "3", "0"},
+               {"NCCL_COMM_BLOCKING", "2", nullptr},
+               {"NCCL_MAX_CTAS", "-1", nullptr},
+               {"NCCL_MAX_NCHANNELS", "0", "1"},
+               {"NCCL_MIN_NCHANNELS", "-5", "0"},
+               {"NCCL_NET_GDR_LEVEL", "", nullptr},
+               {"NCCL_NET_GDR_LEVEL", "phb", nullptr, true},
+               {"NCCL_NET_GDR_LEVEL", "PXN", "PXB"},
+               {"NCCL_NET_GDR_LEVEL", "NVL", "LOC"},
+               {"NCCL_NET_GDR_LEVEL", "0", "LOC"},
+               {"NCCL_NET_GDR_LEVEL", "3", "PHB"},
+               {"NCCL_NET_GDR_LEVEL", "10", "SYS"}};
+  for (const auto& [name, given, meant, warns] : cases) {
+    SCOPED_TRACE(std::string(name) + "=" + given);
+    set(name, given);
+    EXPECT_EQ(described(name).value, meant == nullptr ? described(name).default_value : meant);
+    EXPECT_EQ(is_set(name), meant != nullptr);
+    EXPECT_EQ(warned(name), warns);
+    EXPECT_TRUE(CommSettings::take().status().ok());
+    EXPECT_EQ(changed_settings(), std::vector<std::string>());
+    unsetenv(name);
+  }
+  set("NCCL_SHM_DISABLE", "2");
+  set("NCCL_P2P_DISABLE", "1.0");
+  EXPECT_TRUE(settings::shm());
+  EXPECT_FALSE(settings::p2p());
+}
+
+TEST_F(Settings, OnlyRejectedAddressesAreReadAgain) {
+  set("THESEUS_NICS", "eth9");
+  set("NCCL_IB_HCA", "first");
+  CommSettings::take();
+  setenv("THESEUS_NICS", "lo", 1);
+  setenv("NCCL_IB_HCA", "second", 1);
+  CommSettings::take();
+  EXPECT_EQ(changed_settings(), (std::vector<std::string>{"THESEUS_NICS", "NCCL_IB_HCA"}));
+  reject_address_settings();
+  CommSettings::take();
+  EXPECT_EQ(settings::nics() + " " + settings::ib_hca(), "lo first");
 }
 
 TEST_F(Settings, IntegersAreReadAsCDoes) {
@@ -123,7 +186,7 @@ TEST_F(Settings, VariablesOfBuildAndBenchmarksAreNoMistakes) {
 TEST_F(Settings, FilesCountBelowTheEnvironment) {
   std::string path = testing::TempDir() + "theseus-conf-XXXXXX";
   close(mkstemp(path.data()));
-  std::ofstream(path) << "# comment\nTHESEUS_SLOTS = 32  # here too\n\nNCCL_ALGO=ring\nnonsense\n=5\n";
+  std::ofstream(path) << "# comment\nTHESEUS_SLOTS=32\n\nNCCL_ALGO=ring\nNCCL_ALGO=tree\nnonsense\n=5\n";
   set("NCCL_CONF_FILE", path);
   EXPECT_EQ(settings::slots(), 32);
   EXPECT_EQ(settings::algo(), "ring");
@@ -172,20 +235,29 @@ TEST_F(Settings, AWordThatCannotBeMeantIsNamedOnStandardError) {
   EXPECT_EQ(settings::healing(), "gain");
 }
 
-TEST_F(Settings, FilesAreReadAsEditorsAndShellsWriteThem) {
+TEST_F(Settings, FilesAreReadAsNcclReadsThem) {
   std::string path = testing::TempDir() + "theseus-conf-XXXXXX";
   close(mkstemp(path.data()));
-  const std::string text =
-      "export THESEUS_HEALING='off' # why\r\nTHESEUS_JOB_ID=\"a#1\"\rTHESEUS_SLOT=4\nTHESEUS_SHM 0\n";
-  std::string wide = "\xff\xfe";
-  for (const char c : text) wide += {c, '\0'};
-  for (const std::string& bytes : {text, "\xef\xbb\xbf" + text, wide}) {
+  const auto read = [&](const std::string& bytes) {
     std::ofstream(path) << bytes;
     set("NCCL_CONF_FILE", path);
-    EXPECT_EQ(settings::healing() + " " + settings::job_id(), "off a#1");
-    EXPECT_TRUE(warned("THESEUS_SLOT is not a setting"));
-    EXPECT_TRUE(warned("line 4, is not NAME=value"));
-  }
+    return settings::ib_hca() + "|" + settings::job_id() + "|" + std::to_string(settings_warnings().size());
+  };
+  const std::string text = "NCCL_IB_HCA=\"mlx5\" # why\r\n  # NCCL_NET=IB\nTHESEUS_JOB_ID=a#1";
+  EXPECT_EQ(read(text), "\"mlx5\" # why|a#1|1");
+  EXPECT_TRUE(warned("line 1, has blanks, quotes or a comment"));
+  EXPECT_EQ(read("NCCL_IB_HCA=a\r\nNCCL_IB_TIMEOUT=22 # long\n"), "a||0");
+  EXPECT_EQ(read("\xef\xbb\xbf" + text), "|a#1|1");
+  EXPECT_TRUE(warned("line 1, is not NAME=value"));
+  EXPECT_EQ(read("export NCCL_IB_HCA=a\nNCCL_IB_HCA = b\n THESEUS_JOB_ID=c\n"), "||3");
+  EXPECT_EQ(read("# old Mac\rNCCL_IB_HCA=a\r"), "||1");
+  std::string wide = "\xff\xfe";
+  for (const char c : text) wide += {c, '\0'};
+  EXPECT_EQ(read(wide), "||1");
+  EXPECT_TRUE(warned("UTF-16"));
+  read("export THESEUS_JOIN_SECRET=hunter2\n");
+  EXPECT_FALSE(CommSettings::take().status().ok());
+  EXPECT_FALSE(warned("hunter2"));
   unlink(path.c_str());
   set("NCCL_CONF_FILE", "/dev/zero");
   EXPECT_TRUE(warned("limit of 1 MiB"));

@@ -78,3 +78,22 @@ def test_the_placeholder_of_a_secret_is_never_taken_for_it(run: Run) -> None:
     code = "from theseus_py import settings; print(settings.environment().get('THESEUS_JOIN_SECRET'))"
     assert run(code) == "None\n"
     assert run(code, THESEUS_JOIN_SECRET="mine") == "mine\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "wrong", "right"),
+    [
+        ("THESEUS_NICS", "eth9", "lo"),
+        ("NCCL_SOCKET_IFNAME", "=eth9", "lo"),
+        ("THESEUS_HEARTBEAT_TIMEOUT", "soon", "20"),
+    ],
+)
+def test_a_setting_that_has_failed_can_be_corrected(run: Run, name: str, wrong: str, right: str) -> None:
+    code = f"""
+import os, pytest, theseus_py
+with pytest.raises(Exception, match="{name}"):
+    theseus_py.init_all(2)
+os.environ["{name}"] = "{right}"
+print(len(theseus_py.init_all(2)), "ranks with", theseus_py.settings.setting("{name}"))
+"""
+    assert f"2 ranks with {right}" in run(code, **{name: wrong})

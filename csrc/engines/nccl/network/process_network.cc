@@ -1,6 +1,7 @@
 #include "engines/nccl/network/process_network.h"
 
 #include "base/env.h"
+#include "base/settings/changes.h"
 #include "bootstrap/agent/agent_start.h"
 #include "drivers/nccl/overrides.h"
 #include "drivers/nccl/plugin_library.h"
@@ -14,13 +15,11 @@ constexpr int kFirstWithOurProfiler = 22700;
 
 // This library reads its settings once, and NCCL reads them later. The plugin would then use other NICs than NCCL.
 Status check_settings_are_current() {
-  for (const SettingDescription& each : describe_settings()) {
-    const std::string& name = each.name;
-    if (!name.starts_with("NCCL_IB_") && !name.starts_with("NCCL_SOCKET_") && !name.starts_with("NCCL_NET_")) continue;
-    const char* const now = std::getenv(name.c_str());
-    if (now == nullptr || *now == '\0' || name == "NCCL_NET_PLUGIN" || trimmed(now) == each.value) continue;
-    if (std::to_string(std::strtol(now, nullptr, 0)) == each.value) continue;
-    return Status::usage(name + " is invalid, or was set after Theseus had read it (set it before the program starts)");
+  for (const std::string& name : changed_settings()) {
+    const bool is_of_network =
+        name.starts_with("NCCL_IB_") || name.starts_with("NCCL_SOCKET_") || name.starts_with("NCCL_NET_");
+    if (!is_of_network || name == "NCCL_NET_PLUGIN") continue;
+    return Status::usage(name + " has changed after Theseus had read it (set it before the program starts)");
   }
   return {};
 }
