@@ -18,6 +18,7 @@
 #include "base/os/per_process.h"
 #include "base/os/thread.h"
 #include "bootstrap/interfaces.h"
+#include "bootstrap/nccl_hello.h"
 
 namespace theseus {
 namespace {
@@ -157,13 +158,17 @@ void ProcessServer::read_hello(const std::shared_ptr<PendingHello>& pending) {
 
   Hello hello;
   std::memcpy(static_cast<void*>(&hello), pending->bytes, sizeof hello);
-  if (pending->received >= sizeof hello.magic && hello.magic != Hello::kMagic) return drop(pending, "wrong magic");
+  const auto rendezvous = fallbacks_.find(static_cast<uint32_t>(Purpose::Rendezvous));
+  const bool is_of_nccl = begins_nccl_hello(hello.magic) && rendezvous != fallbacks_.end();
+  if (pending->received >= sizeof hello.magic && hello.magic != Hello::kMagic && !is_of_nccl) {
+    return drop(pending, "wrong magic");
+  }
   if (pending->received < sizeof hello) return;
-  if (hello.version != Hello::kVersion) return drop(pending, "another version of the protocol");
+  if (hello.version != Hello::kVersion && !is_of_nccl) return drop(pending, "another version of the protocol");
 
   loop_->unwatch(pending->socket.fd());
   pending_hellos_.remove(pending);
-  route(hello, std::move(pending->socket));
+  is_of_nccl ? (*rendezvous->second)(hello, std::move(pending->socket)) : route(hello, std::move(pending->socket));
 }
 
 void ProcessServer::drop(const std::shared_ptr<PendingHello>& pending, const char* why) {

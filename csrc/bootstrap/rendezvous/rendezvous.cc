@@ -8,6 +8,7 @@
 
 #include "base/env.h"
 #include "base/log.h"
+#include "base/settings/changes.h"
 #include "base/sha256.h"
 #include "bootstrap/interfaces.h"
 #include "bootstrap/rendezvous/rendezvous_service.h"
@@ -116,6 +117,7 @@ Result<ServiceConnection> reach(const IdContent& id, int rank, const Deadline& d
     const bool may_come = id.kind != IdKind::Fresh && listening.ok();
     if (code != Code::RemoteError || deadline.expired() ||
         (!may_come && (attempt >= kQuickAttempts || outage.expired()))) {
+      if (id.kind == IdKind::Fixed) reject_address_settings();
       if (listening.ok()) return unreachable(id, cause);
       return Status::system("NCCL_COMM_ID must name a free port on the host of rank 0: " + listening.message());
     }
@@ -164,9 +166,13 @@ Result<RendezvousResult> send_join(const UniqueId& unique_id, const std::string&
   THESEUS_TRY(check_not_forked());
   THESEUS_TRY(check_arguments(request.rank, request.ranks, request.blob));
   const Result<IdContent> id = decode_unique_id(unique_id);
-  if (!id.ok()) return id.status();
+  if (!id.ok()) {
+    return Status(id.status().code(), "rank " + std::to_string(request.rank) + " (host " + host_name() +
+                                          ") cannot join: " + id.status().message());
+  }
   THESEUS_TRY(start_rendezvous_service());
   RendezvousService::get().value()->know_secret(secret);
+  if (id->kind == IdKind::Fixed && request.rank == 0) RendezvousService::get().value()->notice_nccl(*id, secret);
   request.kind = id->kind;
   request.random = random_id();
   request.has_secret = !secret.empty();
@@ -198,6 +204,7 @@ Result<RendezvousResult> send_join(const UniqueId& unique_id, const std::string&
 Result<UniqueId> create_unique_id(const std::string& secret) {
   if (settings::comm_id().empty()) return create_fresh_unique_id("", secret);
   const Result<IdContent> content = fixed_id();
+  if (!content.ok()) reject_address_settings();
   if (!content.ok()) return content.status();
   return encode_unique_id(*content);
 }
@@ -216,7 +223,9 @@ Result<UniqueId> create_fresh_unique_id(const std::string& gloo_names, const std
   const Id128 nonce = random_id();
   (*service)->know_secret(secret);
   (*service)->expect(join_key(nonce, secret));
-  return encode_unique_id({nonce, IdKind::Fresh, std::move(*addresses)});
+  const IdContent content{nonce, IdKind::Fresh, std::move(*addresses)};
+  (*service)->notice_nccl(content, secret);
+  return encode_unique_id(content);
 }
 
 UniqueId derive_unique_id(const Id128& nonce, const std::vector<Address>& addresses) {

@@ -9,8 +9,10 @@
 
 #include "base/env.h"
 #include "base/log.h"
+#include "base/notice.h"
 #include "base/os/per_process.h"
 #include "base/sha256.h"
+#include "bootstrap/nccl_hello.h"
 
 namespace theseus {
 namespace {
@@ -23,6 +25,7 @@ constexpr size_t kMaxDerivedSessions = 4096;
 constexpr size_t kMaxSecrets = 1024;
 constexpr size_t kMaxNotes = 16;
 constexpr double kMaxWaitSeconds = 1e9;
+constexpr double kOtherNcclRanksSeconds = 1;  // after the first, so that the error names them too
 
 void send_error(const std::shared_ptr<FrameSession>& connection, const Status& status) {
   connection->send(kRendezvousError, encode_rendezvous_error(status));
@@ -37,6 +40,18 @@ std::string secret_mismatch(bool joiner_has_secret, bool has_secret) {
 
 std::string name_of(const JoinRequest& request) {
   return "rank " + std::to_string(request.rank) + " (" + request.label + ")";
+}
+
+// `addresses`: by rank.
+std::string without_theseus(const std::map<int, std::string>& addresses) {
+  std::string names;
+  size_t count = 0;
+  for (const auto& [rank, address] : addresses) {
+    if (++count <= kMaxNotes) names += (count == 1 ? "" : ", ") + std::to_string(rank) + " (at " + address + ")";
+  }
+  if (count > kMaxNotes) names += " and " + std::to_string(count - kMaxNotes) + " more";
+  return (count == 1 ? "rank " + names + " runs" : "ranks " + names + " run") +
+         " on NCCL without Theseus, unlike the process that has made the unique id; " + kMixedJobRemedy;
 }
 
 }  // namespace
@@ -82,6 +97,36 @@ void RendezvousService::expect(const Id128& key) {
   });
 }
 
+void RendezvousService::notice_nccl(const IdContent& id, const std::string& secret) {
+  server_->loop().run([&] {
+    served_.push_front({nccl_magic_of(id), join_key(id.nonce, secret), id.kind, !secret.empty()});
+    if (served_.size() > kMaxDerivedSessions) served_.pop_back();
+  });
+}
+
+// The line comes first, because a launcher may end this process as soon as that rank has failed.
+void RendezvousService::refuse_nccl(const Hello& bytes, const Address& source) {
+  const auto hello = NcclHello::decode({reinterpret_cast<const char*>(&bytes), sizeof bytes}, source);
+  if (!hello.has_value()) return;
+  const auto id = std::ranges::find(served_, hello->magic, &ServedId::nccl_magic);
+  if (id == served_.end()) return;
+  const std::string reason = without_theseus({{hello->rank, source.ip_string()}});
+  if (told_of_nccl_++ < kMaxNotes) warn_user(reason);
+  hello->turn_away(server_->loop());
+  if (id->has_secret) return note_refusal(id->key, reason);
+  JoinRequest request;
+  request.kind = id->kind;
+  const SessionPointer session = find_session(id->key, request);
+  if (session == nullptr || session->state != State::Waiting) return;
+  session->on_nccl[hello->rank] = source.ip_string();
+  limit_time(id->key, session, kOtherNcclRanksSeconds, 0);
+}
+
+void RendezvousService::note_refusal(const Id128& key, const std::string& reason) {
+  refusals_.push_back({key, reason});
+  if (refusals_.size() > kMaxNotes) refusals_.pop_front();
+}
+
 bool RendezvousService::has_ranks_to_tell(const Id128& key, int ranks) {
   bool some = false;
   server_->loop().run([&] {
@@ -101,6 +146,7 @@ size_t RendezvousService::joined(const Id128& key) {
 }
 
 void RendezvousService::accept(const Hello& hello, Socket socket) {
+  if (begins_nccl_hello(hello.magic)) return refuse_nccl(hello, socket.remote_address());
   if (hello.tag != 0) return FrameSession::route(hello, std::move(socket));
   const JoinChallenge challenge{random_id(), job_name()};
   if (!send_frame(socket, kRendezvousChallenge, challenge.encode(), Deadline::after(0)).ok()) return;
@@ -186,8 +232,7 @@ std::optional<JoinRequest> RendezvousService::admit(const Id128& nonce, Id128& k
         "; give all ranks of a job the same value" +
         (request->kind == IdKind::Fixed && request->job != job_name() ? ", and each job its own NCCL_COMM_ID" : "");
     THESEUS_WARN(reason);
-    refusals_.push_back({join_key(nonce, likeliest), reason});
-    if (refusals_.size() > kMaxNotes) refusals_.pop_front();
+    note_refusal(join_key(nonce, likeliest), reason);
     connection->send(kRendezvousError, encode_rendezvous_error(Status::usage(reason)));
     connection->drop();
     return std::nullopt;
@@ -296,12 +341,16 @@ void RendezvousService::limit_time(const Id128& key, const SessionPointer& sessi
   session->deadline_ns = deadline;
   EventLoop& loop = server_->loop();
   if (session->timer != 0) loop.remove_timer(session->timer);
-  session->timer = loop.add_timer(
-      bounded, [this, key, session, allowed] { fail(key, session, timeout_of(key, *session, allowed)); });
+  session->timer = loop.add_timer(bounded, [this, key, session, allowed] {
+    const Status failure = timeout_of(key, *session, allowed);
+    if (session->on_nccl.empty()) return fail(key, session, failure);
+    fail_and_remember(key, session, failure, settings::init_timeout());
+  });
 }
 
 // Names the missing ranks, and what may have kept them out.
 Status RendezvousService::timeout_of(const Id128& key, const Session& session, double allowed) const {
+  if (!session.on_nccl.empty()) return Status::usage(without_theseus(session.on_nccl));
   if (session.joiners.empty()) return Status::remote(session.vacated.begin()->second);
   const JoinRequest& first = session.joiners.begin()->second.request;
   std::string missing;

@@ -34,6 +34,8 @@ class RendezvousService {
   void know_secret(const std::string& secret);
   // From now on ranks may join under `key`, once.
   void expect(const Id128& key);
+  // Ranks of the real NCCL that come with this id fail its start, unless it has a secret, which they cannot prove.
+  void notice_nccl(const IdContent& id, const std::string& secret);
   // Whether the start under `key` has failed here, and some of its `ranks` have not been notified yet.
   bool has_ranks_to_tell(const Id128& key, int ranks);
   // How many ranks wait under `key`.
@@ -52,6 +54,7 @@ class RendezvousService {
     std::set<int> told;  // ranks that have received `failure`
     std::map<int, Joiner> joiners;
     std::map<int, std::string> vacated;  // by rank: how its last process has left
+    std::map<int, std::string> on_nccl;  // by rank: the address of each that runs without this library
     std::string replaced;                // the last seat that was taken from a running process, for messages
     EventLoop::TimerId restart_timer = 0;
     EventLoop::TimerId timer = 0;
@@ -63,6 +66,12 @@ class RendezvousService {
     Id128 random;  // of its request
     std::optional<std::string> listeners;
   };
+  struct ServedId {
+    uint64_t nccl_magic;
+    Id128 key;
+    IdKind kind;
+    bool has_secret;
+  };
   struct Refusal {
     Id128 key;
     std::string reason;
@@ -70,6 +79,8 @@ class RendezvousService {
 
   explicit RendezvousService(ProcessServer* server) : server_(server) {}
   void accept(const Hello& hello, Socket socket);
+  void refuse_nccl(const Hello& bytes, const Address& source);
+  void note_refusal(const Id128& key, const std::string& reason);
   void tell_listeners(const Id128& key, FrameSession& connection, Told& told);
   std::optional<JoinRequest> admit(const Id128& nonce, Id128& key, const Id128& challenge,
                                    const std::shared_ptr<FrameSession>& connection, const Frame& frame);
@@ -93,6 +104,8 @@ class RendezvousService {
   std::list<Id128> expected_;  // registered ids, oldest first: the memory of used ids is bounded
   size_t derived_sessions_ = 0;
   std::deque<std::string> secrets_;  // the last one used comes first
+  std::deque<ServedId> served_;      // the newest first
+  size_t told_of_nccl_ = 0;
   // The newest few of each, to explain a timeout.
   std::deque<Refusal> refusals_;
   std::deque<std::string> jobs_;  // that joined by NCCL_COMM_ID

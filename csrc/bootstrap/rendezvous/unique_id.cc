@@ -1,5 +1,7 @@
 #include "bootstrap/rendezvous/unique_id.h"
 
+#include <netinet/in.h>
+
 #include <algorithm>
 #include <chrono>
 #include <cstdlib>
@@ -11,12 +13,15 @@
 #include "base/log.h"
 #include "base/os/interrupt.h"
 #include "base/wire.h"
+#include "bootstrap/nccl_hello.h"
 
 namespace theseus {
 namespace {
 
 constexpr uint32_t kIdMagic = 0x49554854;  // "THUI"
-constexpr uint32_t kIdVersion = 1;
+constexpr uint32_t kIdVersion = 2;
+// What NCCL reads of an id: its magic number, its root's address, and a count that is 0 unless a communicator grows.
+constexpr size_t kNcclHandleBytes = 8 + sizeof(sockaddr_in6) + 4;
 constexpr size_t kIdAddresses = 2;
 constexpr auto kResolvePause = std::chrono::milliseconds(250);
 
@@ -32,16 +37,42 @@ Result<std::vector<Address>> resolve_with_retries(const std::string& text) {
   }
 }
 
+std::string nccl_handle_of(const IdContent& content) {
+  sockaddr_storage root{};
+  const size_t length = content.addresses.empty() ? 0 : content.addresses.front().to_sockaddr(&root);
+  std::string handle =
+      WireWriter().number(nccl_magic_of(content)).raw({reinterpret_cast<const char*>(&root), length}).take();
+  handle.resize(kNcclHandleBytes);
+  return handle;
+}
+
+Status foreign_id_error(const UniqueId& id) {
+  WireReader reader(std::string_view(id.bytes, sizeof id.bytes));
+  reader.number<uint64_t>();
+  if (const auto family = reader.number<uint16_t>(); family != AF_INET && family != AF_INET6) {
+    return Status::argument(
+        "the unique id is not one of this library's (another release has made it, or it was damaged)");
+  }
+  return Status::argument(
+      "the process that has made the unique id, usually rank 0, runs on NCCL without Theseus, unlike this one; " +
+      std::string(kMixedJobRemedy));
+}
+
 }  // namespace
+
+uint64_t nccl_magic_of(const IdContent& content) {
+  return content.kind == IdKind::Fixed ? kNcclCommIdMagic : nccl_magic_of(content.nonce);
+}
 
 UniqueId encode_unique_id(const IdContent& content) {
   WireWriter writer;
+  writer.raw(nccl_handle_of(content));
   writer.number(kIdMagic).number(kIdVersion).number(content.nonce.high).number(content.nonce.low);
   writer.number(static_cast<uint32_t>(content.kind));
   const size_t count = std::min(content.addresses.size(), kIdAddresses);
   writer.text(encode_addresses({content.addresses.begin(), content.addresses.begin() + static_cast<long>(count)}));
   const std::string bytes = writer.take();
-  static_assert(4 + 4 + 16 + 4 + 4 + kIdAddresses * Address::kWireBytes <= sizeof(UniqueId));
+  static_assert(kNcclHandleBytes + 4 + 4 + 16 + 4 + 4 + kIdAddresses * Address::kWireBytes <= sizeof(UniqueId));
   UniqueId id{};
   std::memcpy(id.bytes, bytes.data(), bytes.size());
   return id;
@@ -53,10 +84,10 @@ Result<IdContent> decode_unique_id(const UniqueId& id) {
         "the unique id is all zero: one process has to get it from ncclGetUniqueId and send it to the others");
   }
   WireReader reader(std::string_view(id.bytes, sizeof id.bytes));
-  if (reader.number<uint32_t>() != kIdMagic || reader.number<uint32_t>() != kIdVersion) {
-    return Status::argument(
-        "the unique id is not one of this library's (it comes from another NCCL, or was damaged on its way)");
-  }
+  reader.raw(kNcclHandleBytes);
+  if (reader.number<uint32_t>() != kIdMagic) return foreign_id_error(id);
+  if (reader.number<uint32_t>() != kIdVersion)
+    return Status::argument("the unique id is of another release of Theseus");
   IdContent content;
   content.nonce.high = reader.number<uint64_t>();
   content.nonce.low = reader.number<uint64_t>();

@@ -23,6 +23,13 @@ struct IdContent {
   std::vector<Address> addresses;  // of the serving process; the first two are kept
 };
 
+inline constexpr const char* kMixedJobRemedy =
+    "start every rank under Theseus, or none (a launcher that starts ranks on other hosts must run each as "
+    "`theseus run -- PROGRAM`)";
+
+// The number by which a rank of the real NCCL refers to this id (bootstrap/nccl_hello.h).
+uint64_t nccl_magic_of(const IdContent& content);
+
 UniqueId encode_unique_id(const IdContent& content);
 // InvalidArgument: the bytes are not a unique id of this library.
 Result<IdContent> decode_unique_id(const UniqueId& id);

@@ -157,8 +157,9 @@ TEST(Rendezvous, BadArgumentsAreRefused) {
 }
 
 TEST(Rendezvous, AnUnknownIdIsRefusedAndAClosedPortNamed) {
-  UniqueId id = fresh_id();
-  id.bytes[8] ^= 1;  // the nonce: an id of an earlier process at the same port
+  IdContent earlier = decode_unique_id(fresh_id()).value();  // of an earlier process at the same port
+  earlier.nonce = random_id();
+  const UniqueId id = encode_unique_id(earlier);
   expect_failure(rendezvous(id, 0, 1, "", Deadline::after(30)), Code::InvalidUsage, "does not know it");
 
   auto listener = Socket::listen(Address::loopback(AF_INET, 0));
