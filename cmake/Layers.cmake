@@ -20,7 +20,7 @@ target_precompile_headers(standard_headers PRIVATE ${THESEUS_STANDARD_HEADERS})
 function(theseus_layer layer)
   file(GLOB_RECURSE sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/csrc/${layer}/*.cc")
   # Functions with the names of somebody else's belong to the one library that is loaded for them: see Rdma.cmake.
-  list(FILTER sources EXCLUDE REGEX "/shim/hooks\\.cc$")
+  list(FILTER sources EXCLUDE REGEX "/shim/hooks\\.cc$|/nccl_api/entry/")
   list(FILTER sources EXCLUDE REGEX "/csrc/drivers/cuda/emu/")  # see theseus_emulator below
   if(sources)
     add_library(theseus_${layer} STATIC ${sources})

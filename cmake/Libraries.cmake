@@ -47,7 +47,22 @@ if(nccl_sources)
   set_target_properties(nccl PROPERTIES SOVERSION 2 INSTALL_RPATH "$ORIGIN" LINKER_LANGUAGE CXX LINK_DEPENDS "${nccl_map}")
   target_link_libraries(nccl PRIVATE theseus)
   target_link_options(nccl PRIVATE "LINKER:--version-script=${nccl_map}" ${theseus_complete})
+  # With a RUNPATH, a preloaded copy would bring the system's C++ runtime before the one that the program's RPATH has.
+  target_link_options(nccl PRIVATE "LINKER:--disable-new-dtags")
   install(TARGETS nccl LIBRARY DESTINATION theseus_py/lib COMPONENT wheel)
+endif()
+
+# --- libtheseus-entry.so, which enters every process of a job, and so needs nothing but libc.
+if(NOT THESEUS_SANITIZE)
+  set(entry_folder "${nccl_folder}/entry")
+  add_library(theseus-entry SHARED "${entry_folder}/audit.cc" "${entry_folder}/functions.cc")
+  set_target_properties(theseus-entry PROPERTIES LINK_DEPENDS "${entry_folder}/entry.map")
+  target_include_directories(theseus-entry PRIVATE "${PROJECT_SOURCE_DIR}/csrc" "${nccl_folder}/include")
+  target_compile_options(theseus-entry PRIVATE -fno-exceptions)
+  target_link_libraries(theseus-entry PRIVATE ${CMAKE_DL_LIBS})
+  target_link_options(theseus-entry PRIVATE "LINKER:--version-script=${entry_folder}/entry.map" "LINKER:--as-needed"
+    "LINKER:-Bsymbolic" "LINKER:--no-undefined")
+  install(TARGETS theseus-entry LIBRARY DESTINATION theseus_py/lib COMPONENT wheel)
 endif()
 
 # --- The plugins. NCCL unloads one with the last communicator, when the watch thread may still run its code.

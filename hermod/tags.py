@@ -69,7 +69,7 @@ def _names_in_nccl(group: Any) -> list[str]:
         library = ctypes.CDLL("libnccl.so.2", os.RTLD_NOLOAD)
     except (AttributeError, KeyError, OSError, RuntimeError):
         return []
-    if "nccl" not in backend.name() or not hasattr(library, "theseusBindCoflow"):
+    if "nccl" not in backend.name() or not (has_entered() or hasattr(library, "theseusBindCoflow")):
         return []
     config = backend.options.config
     if not hasattr(config, "comm_name"):

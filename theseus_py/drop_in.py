@@ -9,6 +9,8 @@ import sys
 import warnings
 from pathlib import Path
 
+from theseus_common.entry import has_entered
+
 _LIBRARY = "libnccl.so.2"
 NET_PLUGIN = "libnccl-net-theseus.so"
 PROFILER = "libnccl-profiler-theseus.so"
@@ -37,6 +39,8 @@ def replace_nccl() -> bool:
     Returns False and changes nothing if another NCCL is already loaded, because its handles would not work with
     Theseus. Raises FileNotFoundError if the library was not built.
     """
+    if has_entered():
+        return True
     ours = str(library_path())
     first = _handle_if_loaded(_LIBRARY)
     if first is not None and first != _handle_if_loaded(ours):

@@ -34,6 +34,7 @@ LIBRARIES = (
     *(f"theseus_py/lib/{name}" for name in ("libtheseus.so.0", "libnccl.so.2", "libnccl-net-theseus.so")),
     "theseus_py/lib/libnccl-profiler-theseus.so",
     "theseus_py/lib/libtheseus-cuda-emu.so",
+    "theseus_py/lib/libtheseus-entry.so",
     "theseus_py/lib/theseus-net-check",
     "leveller/lib/libleveller_rdma.so",
 )

@@ -14,6 +14,7 @@ from typing import Any
 from benchmarks.rigs.binding import library_folder
 from benchmarks.rigs.machine import ROOT, RealNccl
 from theseus_common.supervisor import Supervisor
+from theseus_py.cli.entering import entry_settings
 
 ALONE = "NCCL alone"
 # The settings that give a job's calls to each engine.
@@ -24,9 +25,9 @@ def environment_of(release: RealNccl, engine: str, folder: Path, settings: Mappi
     """Returns the settings of a job without agents."""
     ours = library_folder()
     assert ours is not None, "libnccl.so.2 is not built: run make build"
-    preloaded = [] if engine == ALONE else [ours.resolve() / "libnccl.so.2"]
     own = {"PYTHONPATH": str(ROOT), "THESEUS_AGENT": "off", "OPENBLAS_NUM_THREADS": "1"}
-    return {**release.environment(folder, *preloaded), **own, **ENGINES.get(engine, {}), **settings}
+    machine = {**release.environment(folder), **own, **ENGINES.get(engine, {}), **settings}
+    return machine if engine == ALONE else machine | entry_settings(machine, ours.resolve() / "libnccl.so.2")
 
 
 def command_of(function: str, folder: Path, arguments: Mapping[str, object]) -> list[str]:

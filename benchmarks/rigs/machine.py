@@ -30,7 +30,7 @@ def environment(state: Path, nccl: Path = FAKE_NCCL) -> dict[str, str]:
         "XDG_CACHE_HOME": str(state),
         # NVIDIA's own libraries may be installed, and the fake NVRTC takes seconds for each kernel.
         "THESEUS_NVRTC": str(LIBRARIES / "libcuda.so.1"),
-        "THESEUS_NCCL": str(nccl),
+        "THESEUS_NCCL": "",  # the developer's own must not reach this machine
         "THESEUS_KERNEL_CACHE": str(KERNELS / f"machine-{zlib.crc32(_DEVICE_HEADER.read_bytes()):08x}"),
     }
 

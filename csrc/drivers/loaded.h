@@ -1,6 +1,8 @@
 // What this process has loaded so far, and where Python packages of it lie: where libraries of others are looked for.
 #pragma once
 
+#include <link.h>
+
 #include <filesystem>
 #include <vector>
 
@@ -14,5 +16,11 @@ struct Loaded {
 
 // In the order of loading. Nothing is loaded here, and no file is looked at.
 Loaded loaded_libraries();
+
+// Those, the program among them, whose dynamic section has an entry with this tag and name.
+std::vector<link_map*> libraries_that_name(int tag, const char* name);
+
+// The folders in which the loader looks for what a library needs, without those of its cache. `library`: from dlopen.
+std::vector<std::filesystem::path> search_path_of(void* library);
 
 }  // namespace theseus

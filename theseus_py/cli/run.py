@@ -18,6 +18,7 @@ from theseus_common.hermod_start import COMPARED_ROUNDS
 from theseus_py import AGENT_COMMAND, settings
 from theseus_py.cli.check import check_before_job
 from theseus_py.cli.console import Failure
+from theseus_py.cli.entering import entry_settings, for_other_hosts, preloading
 from theseus_py.cli.profiler import profiler_settings, real_nccl, warn_of_old_nccl
 from theseus_py.cli.topo import near_nics_setting
 from theseus_py.drop_in import NET_PLUGIN, PROFILER, library_path
@@ -79,9 +80,9 @@ def run(  # lizard forgives: its parameters are the command's options
         ),
     ] = None,
 ) -> None:
-    """Run a program with Theseus' libnccl.so.2 loaded before any other NCCL.
+    """Run a program whose calls of NCCL go to Theseus.
 
-    The program may itself start others (torchrun, mpirun): they inherit the settings.
+    The program may itself start others (torchrun, mpirun, srun): they inherit the settings.
     """
     if shutil.which(command[0]) is None:
         raise Failure(f"cannot run '{command[0]}': no such program", exit_code=127)
@@ -101,6 +102,8 @@ def run(  # lizard forgives: its parameters are the command's options
         changes["THESEUS_HEALING"] = "off"
     if near_nics:
         changes["THESEUS_NICS"] = near_nics_setting(environment)
+    command, passing = for_other_hosts(command, environment, changes)
+    changes |= passing
     if dry_run:
         print(shell_line(changes, command))
         return
@@ -165,7 +168,8 @@ def find_library(name: str = "libnccl.so.2") -> Path:
 def drop_in_settings(environment: Mapping[str, str], job: str | None) -> dict[str, str]:
     """Returns the variables that replace NCCL. The real NCCL behind it finds the net plugin too, if that is named."""
     changes = plugin_settings(environment, job) if environment.get("NCCL_NET_PLUGIN") == "theseus" else {}
-    return changes | settings_for({**environment, **changes}, find_library(), job)
+    environment = {**environment, **changes}
+    return changes | entry_settings(environment, find_library()) | job_settings(environment, job)
 
 
 def plugin_settings(environment: Mapping[str, str], job: str | None) -> dict[str, str]:
@@ -179,7 +183,7 @@ def plugin_settings(environment: Mapping[str, str], job: str | None) -> dict[str
     users = environment.get("NCCL_NET_PLUGIN", "").split(",")
     by_path = any(Path(each).name == library.name for each in users)
     if not by_path and (runs_alone or (found := real_nccl()) is None or found[1] < _FIRST_NCCL_WITH_PATHS):
-        changes = settings_for(environment, library, job) | {"NCCL_NET_PLUGIN": "theseus"}
+        changes = preloading(environment, library) | job_settings(environment, job) | {"NCCL_NET_PLUGIN": "theseus"}
     else:
         changes = job_settings(environment, job) | {"NCCL_NET_PLUGIN": str(library)}
     # NCCL 2.28 and 2.29 would forget the plugin with the last communicator.
@@ -190,14 +194,8 @@ def plugin_settings(environment: Mapping[str, str], job: str | None) -> dict[str
     return changes
 
 
-def settings_for(environment: Mapping[str, str], library: Path, job: str | None) -> dict[str, str]:
-    """Returns the variables to set. Other preloaded libraries follow ours; an existing job id or agent is kept."""
-    others = [entry for entry in environment.get("LD_PRELOAD", "").replace(":", " ").split() if entry != str(library)]
-    return {"LD_PRELOAD": ":".join([str(library), *others]), **job_settings(environment, job)}
-
-
 def job_settings(environment: Mapping[str, str], job: str | None) -> dict[str, str]:
-    """Returns the variables that name the job and give it agents."""
+    """Returns the variables that name the job and give it agents. An existing job id or agent is kept."""
     changes = {}
     if name := job or environment.get("THESEUS_JOB_ID") or default_name(environment):
         changes["THESEUS_JOB_ID"] = name

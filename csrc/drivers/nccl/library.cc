@@ -4,11 +4,11 @@
 #include <link.h>
 
 #include <atomic>
-#include <cstring>
 #include <utility>
 
 #include "base/env.h"
 #include "base/log.h"
+#include "drivers/dynamic_section.h"
 #include "drivers/nccl/rebind.h"
 
 namespace theseus::nccl {
@@ -22,13 +22,7 @@ std::atomic<const Library*> library_in_use{nullptr};
 // Ours, whatever the file is called and wherever it was copied to, stands on libtheseus.
 bool is_ours(void* handle) {
   const link_map* map = nullptr;
-  if (dlinfo(handle, RTLD_DI_LINKMAP, &map) != 0 || map == nullptr) return false;
-  const char* strings = nullptr;
-  for (const ElfW(Dyn)* entry = map->l_ld; entry->d_tag != DT_NULL; ++entry)
-    if (entry->d_tag == DT_STRTAB) strings = reinterpret_cast<const char*>(entry->d_un.d_ptr);
-  for (const ElfW(Dyn)* entry = map->l_ld; strings != nullptr && entry->d_tag != DT_NULL; ++entry)
-    if (entry->d_tag == DT_NEEDED && std::strncmp(strings + entry->d_un.d_val, "libtheseus.so", 13) == 0) return true;
-  return false;
+  return dlinfo(handle, RTLD_DI_LINKMAP, static_cast<void*>(&map)) == 0 && names(*map, DT_NEEDED, "libtheseus.so.0");
 }
 
 Result<int> check(void* handle, const std::string& path) {
@@ -94,6 +88,6 @@ const Result<Library>& Library::get() {
 
 const Library* Library::in_use() { return library_in_use; }
 
-void* Library::function(const char* name) const { return dlsym(handle_, name); }
+void* Library::function(const char* name) const { return original_of(dlsym(handle_, name)); }
 
 }  // namespace theseus::nccl

@@ -38,9 +38,9 @@ class Library {
 // "2.30.7" of 23007.
 std::string version_text(int version);
 
-// Files that may be an NCCL, the likeliest first: those loaded in this process (PyTorch loads its own by path even
-// where ours comes first), in the Python packages of this process, in LD_LIBRARY_PATH, in the system's folders.
-// Nothing is loaded; ours may be among them.
+// Files that may be an NCCL, the likeliest first. Under `theseus run`, the first is the one that the loader has chosen.
+// Where ours has taken its name, they are: those loaded by path, as PyTorch's is; those on the search paths of the
+// libraries that need one; and those in Python packages, LD_LIBRARY_PATH and the system's folders. Nothing is loaded.
 std::vector<std::string> nccl_places();
 
 }  // namespace theseus::nccl

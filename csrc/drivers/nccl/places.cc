@@ -40,8 +40,10 @@ class Places {
 std::vector<std::string> nccl_places() {
   const Loaded loaded = loaded_libraries();
   Places places;
-  for (const fs::path& library : loaded.libraries)
-    if (library.filename() == kName) places.add(library);
+  for (const link_map* library : libraries_that_name(DT_SONAME, kName)) places.add(library->l_name);
+  for (link_map* user : libraries_that_name(DT_NEEDED, kName)) {
+    for (const fs::path& folder : search_path_of(user)) places.add(folder / kName);
+  }
   for (const fs::path& packages : loaded.packages) places.add(packages / "nvidia/nccl/lib" / kName);
   if (const char* paths = std::getenv("LD_LIBRARY_PATH"); paths != nullptr) {
     std::istringstream folders(paths);

@@ -10,18 +10,12 @@
 #include <span>
 #include <string_view>
 
+#include "drivers/dynamic_section.h"
 #include "drivers/nccl/overrides.h"
 
 // NOLINTBEGIN(performance-no-int-to-ptr): the loader gives addresses as numbers
 namespace theseus::nccl {
 namespace {
-
-uintptr_t dynamic_entry(const link_map& library, int tag) {
-  for (const Elf64_Dyn* entry = library.l_ld; entry->d_tag != DT_NULL; ++entry) {
-    if (entry->d_tag == tag) return entry->d_un.d_ptr;
-  }
-  return 0;
-}
 
 // The pages that the loader has made read-only after relocating them.
 struct ProtectedPages {
@@ -49,11 +43,11 @@ int find_protected_pages(dl_phdr_info* library, size_t /*size*/, void* result) {
 
 // Each relocation that names a function stores that function's address.
 void rebind_table(const link_map& library, int table_tag, int size_tag) {
-  const auto* const symbols = reinterpret_cast<const Elf64_Sym*>(dynamic_entry(library, DT_SYMTAB));
-  const auto* const names = reinterpret_cast<const char*>(dynamic_entry(library, DT_STRTAB));
-  if (symbols == nullptr || names == nullptr) return;
-  const std::span table(reinterpret_cast<const Elf64_Rela*>(dynamic_entry(library, table_tag)),
-                        dynamic_entry(library, size_tag) / sizeof(Elf64_Rela));
+  const auto* const symbols = dynamic_table<Elf64_Sym>(library, DT_SYMTAB);
+  const auto* const names = dynamic_table<char>(library, DT_STRTAB);
+  const auto* const first = dynamic_table<Elf64_Rela>(library, table_tag);
+  if (symbols == nullptr || names == nullptr || first == nullptr) return;
+  const std::span table(first, dynamic_entry(library, size_tag)->d_un.d_val / sizeof(Elf64_Rela));
   for (const Elf64_Rela& relocation : table) {
     const Elf64_Sym& symbol = symbols[ELF64_R_SYM(relocation.r_info)];
     const std::string_view name = names + symbol.st_name;
@@ -61,11 +55,20 @@ void rebind_table(const link_map& library, int table_tag, int size_tag) {
     if (name == "getenv") *place = reinterpret_cast<uintptr_t>(&getenv_of_nccl);
     if (symbol.st_shndx == SHN_UNDEF || ELF64_ST_TYPE(symbol.st_info) != STT_FUNC) continue;
     if (!name.starts_with("nccl") && !name.starts_with("pnccl")) continue;
-    *place = library.l_addr + symbol.st_value + relocation.r_addend;
+    void* const own = original_of(reinterpret_cast<void*>(library.l_addr + symbol.st_value));
+    *place = reinterpret_cast<uintptr_t>(own) + relocation.r_addend;
   }
 }
 
 }  // namespace
+
+void* original_of(void* function) {
+  Dl_info found{};
+  void* library = nullptr;
+  if (dladdr1(function, &found, &library, RTLD_DL_LINKMAP) == 0) return function;
+  if (!names(*static_cast<const link_map*>(library), DT_SONAME, "libtheseus-entry.so")) return function;
+  return reinterpret_cast<void* (*)(void*)>(dlsym(library, "theseusOriginal"))(function);
+}
 
 Status bind_to_itself(void* handle) {
   const link_map* library = nullptr;

@@ -7,6 +7,10 @@
 
 namespace theseus::nccl {
 
+// The real NCCL's own code for a function that was looked up in it. Under `theseus run`, the lookup finds a stub of the
+// entry library.
+void* original_of(void* function);
+
 // Points a loaded library's references to its own nccl* functions at its own code, and those to getenv at
 // getenv_of_nccl (overrides.h). `handle` is from dlopen.
 Status bind_to_itself(void* handle);

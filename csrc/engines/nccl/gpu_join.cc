@@ -13,6 +13,9 @@ GpuJoin::GpuJoin(Team& team, std::vector<Peer>& peers, std::unique_ptr<RealComm>
     : team_(team), peers_(peers), choice_(choose_library(peers, need)), real_(std::move(derived)) {}
 
 Result<std::unique_ptr<RealComm>> GpuJoin::start(RankControl& control, const NcclJoin& join, const Deadline& deadline) {
+  if (choice_.library == GpuLibrary::None && !choice_.why.empty()) {
+    team_.gpu_failure = Status::usage(describe(choice_, 0, false) + ". Theseus's kernels run once that check has passed");
+  }
   control.fail_open(has_nccl(choice_.library));
   if (has_kernels(choice_.library)) {
     // The job may not find the NVRTC that `theseus check` found.

@@ -2,12 +2,14 @@
 
 #include <algorithm>
 #include <atomic>
+#include <cstdlib>
 #include <map>
 
 #include "base/env.h"
 #include "base/notice.h"
 #include "base/os/hanging_disk.h"
 #include "drivers/nccl/library.h"
+#include "drivers/nccl/plugin_library.h"
 #include "engines/nccl/verdict.h"
 #include "transport/rail_map.h"
 
@@ -24,8 +26,15 @@ std::atomic<bool> expects_kernels{false};
 
 uint8_t bit_of(GpuLibrary library) { return static_cast<uint8_t>(1U << static_cast<unsigned>(library)); }
 
+bool nccl_may_share_gpu(int release) {
+  constexpr int kFirstThatMay = 23003;
+  const std::string allowed = nccl::setting_of_nccl("NCCL_MULTI_RANK_GPU_ENABLE");
+  return release >= kFirstThatMay && std::strtoll(allowed.c_str(), nullptr, 0) != 0;
+}
+
 // The three below are empty if there is nothing to say.
 std::string shared_gpu(std::span<const Peer> peers) {
+  if (std::ranges::all_of(peers, [](const Peer& peer) { return peer.offer.may_share_gpu; })) return "";
   std::map<std::pair<std::string, std::string>, size_t> users;  // by host and GPU
   for (size_t rank = 0; rank < peers.size(); ++rank) {
     const size_t first = users.try_emplace({peers[rank].host, peers[rank].device_uuid}, rank).first->second;
@@ -75,6 +84,7 @@ GpuOffer gpu_offer(const cuda::DeviceInfo& gpu, const CommSettings& settings, bo
           .passed = !reads_verdict || (verdict.has_value() && verdict->passed),
           .failure = verdict.has_value() ? verdict->reason : "",
           .nccl_version = real.ok() ? real->version() : 0,
+          .may_share_gpu = real.ok() && nccl_may_share_gpu(real->version()),
           .tunes = settings.tune() == "on" && settings.adapt() != "off",
           .announced = announced_libraries().load()};
 }
@@ -95,13 +105,12 @@ LibraryChoice choose_library(std::span<const Peer> peers, const std::string& nee
   const bool needed = std::ranges::any_of(peers, [](const Peer& peer) { return peer.offer.needed; });
   if (!no_nccl.empty() && !needed) return {};
   if (no_nccl.empty()) no_nccl = missing_nccl(peers);
-  const std::string no_pass = missing_pass(peers);
-  if (!no_nccl.empty()) return {GpuLibrary::Ours, no_nccl + (no_pass.empty() ? "" : ", although " + no_pass)};
+  // A need can arise while the job runs, too late for a check.
+  const std::string refusal = missing_pass(peers, /*only_failures=*/!need.empty());
+  if (!no_nccl.empty()) return refusal.empty() ? LibraryChoice{GpuLibrary::Ours, no_nccl} : LibraryChoice{GpuLibrary::None, no_nccl + ", and " + refusal};
   if (need.empty() && !std::ranges::all_of(peers, [](const Peer& peer) { return peer.offer.tunes; })) {
     return {GpuLibrary::Nccl, "nothing has asked for Theseus's kernels, as `theseus run --tune` does"};
   }
-  // A need can arise while the job runs, too late for a check.
-  const std::string refusal = missing_pass(peers, /*only_failures=*/!need.empty());
   if (!refusal.empty()) return {GpuLibrary::Nccl, refusal};
   if (all_want_real_network(peers) && setting_that_needs_kernels(peers).empty()) {
     return {GpuLibrary::Nccl,
@@ -111,6 +120,7 @@ LibraryChoice choose_library(std::span<const Peer> peers, const std::string& nee
 }
 
 std::string describe(const LibraryChoice& choice, int nccl_version, bool tunes) {
+  if (choice.library == GpuLibrary::None) return "GPU calls cannot run because " + choice.why;
   const std::string real = "NCCL " + nccl::version_text(nccl_version);
   std::string what = "Theseus's kernels";
   if (choice.library == GpuLibrary::Nccl) what = real;

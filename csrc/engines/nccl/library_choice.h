@@ -20,7 +20,7 @@ GpuOffer gpu_offer(const cuda::DeviceInfo& gpu, const CommSettings& settings, bo
 
 struct LibraryChoice {
   GpuLibrary library = GpuLibrary::None;
-  std::string why;
+  std::string why;  // with None: why neither library can run; empty for a program on host memory
 };
 
 // The setting that cannot do without this library's kernels, as a clause; empty: none.
