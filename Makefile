@@ -80,7 +80,7 @@ AARCH64_TESTS ?= kernels transport engines
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help hardware hardware-kit demo demo-gpu demo-papers finetune test test-essential test-short python3.12 asan-simulations sanitized-configure test-slow test-scenarios test-all test-torch test-torchft test-past-bugs budgets real-nccl test-nvidia test-training test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-first-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs site wheel asan tsan sanitized sanitized-build clean distclean
+.PHONY: help hardware hardware-kit demo demo-gpu demo-papers finetune test test-essential test-short python3.12 asan-simulations sanitized-configure test-slow test-scenarios test-all test-torch test-torchft test-past-bugs budgets real-nccl test-nvidia test-training test-conda test-services ccache test-cuda test-nccl test-real-nccl test-torch-nccl test-first-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs site wheel asan tsan sanitized sanitized-build clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z0-9%-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -169,6 +169,13 @@ test-nvidia: test-real-nccl  ## test-nccl and test-real-nccl in one run
 
 test-training: real-nccl $(OLD_TORCHES)  ## jobs on NVIDIA's NCCL through slow NICs, one at a time; needs an idle machine (ALL=1: every program)
 	@$(SAMPLED) $(ON_REAL_NCCL) $(PYTEST) -m 'nvidia and realtime' $(NVIDIA_TESTS) $(PYTEST_ARGS)
+
+CONDA = $(BUILD)/conda
+test-conda: real-nccl  ## a wheel in an environment from conda-forge: its PyTorch, its Open MPI, and SGLang's wrapper of NCCL
+	@[ -d $(CONDA) ] || micromamba create -q -y --override-channels -c conda-forge -p $(CURDIR)/$(CONDA) python=3.12 pip pytorch-cpu openmpi
+	@$(MAKE) hardware-kit PYTHON=$(CONDA)/bin/python
+	@$(CONDA)/bin/pip install -q $(KIT)/theseus*.whl && $(CONDA)/bin/pip install -q --force-reinstall --no-deps $(KIT)/theseus*.whl sglang
+	@THESEUS_TEST_CONDA=$(CONDA) $(ON_REAL_NCCL) $(PYTEST) tests/real_nccl/test_conda.py $(PYTEST_ARGS)
 
 test-torch-nccl:  ## count the cases of PyTorch's nccl and nccl2 that pass on NVIDIA's NCCL, alone and under Theseus (old-test-torch-nccl: with the first backend)
 	@$(MAKE) test-real-nccl ALL=1 REAL_NCCL_TESTS=tests/real_nccl/test_torch.py

@@ -9,6 +9,7 @@ import weakref
 from typing import Any, Literal
 
 from hermod import _core
+from theseus_common.entry import has_entered
 
 __all__ = ["CoflowType", "Order", "bind", "configure"]
 

@@ -20,6 +20,7 @@ ROOT = Path(__file__).resolve().parents[1]
 # The slow and real-rate tests that always run, because every job relies on what they test: ids below tests/.
 ESSENTIAL = (
     "training/test_releases.py::test_a_job_heals_with_nccls_bits?2.28.9-verbs?",
+    "real_nccl/test_entry.py::test_a_job_heals_and_has_its_steps_and_right_averages?opens it by path?",
     "process/test_healing.py::test_ranks_go_around_a_slow_nic",
     "cluster/test_jobs.py::test_a_rank_whose_own_nic_dies_fails_over_to_its_neighbours",
     "cluster/test_network.py::test_a_restored_nic_sends_what_it_holds_without_new_traffic*",

@@ -92,6 +92,8 @@ def beside_nccl(plan: Plan, state: Path) -> Iterator[Part]:
     if not plan.quick:
         arguments = {"gpus": plan.gpus, "emulated": plan.emulated, "seconds": plan.limit(50)}
         yield Part("training", "benchmarks.hardware.training", "compare", plan.limit(205), arguments)
+        arguments = {**arguments, "seconds": plan.limit(30), "uses_jax": True}
+        yield Part("training", "benchmarks.hardware.training", "compare", plan.limit(65), arguments)
     machine = real_nccl.release(EMULATED_NCCL).environment(state) | {"THESEUS_DEVICE": "cuda"} if plan.emulated else {}
     for number in range(len(situations.ALL)):
         arguments = {"number": number, "seconds": plan.limit(12)}

@@ -1,8 +1,9 @@
-"""Unchanged PyTorch training on two virtual hosts with two NICs each: on NCCL alone, and in each way under Theseus."""
+"""Unchanged training on two virtual hosts with two NICs each: on NCCL alone, and in each way under Theseus."""
 
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import itertools
 import os
 import statistics
@@ -21,6 +22,7 @@ from benchmarks.rigs.training import THESEUS_RUN, environment_of, inherited, scr
 from theseus_common.supervisor import Process
 from theseus_common.units import format_duration
 from theseus_py.check.row import BAD, GOOD, LEFT_OUT, Row, shorten
+from theseus_py.spawn import free_port
 from theseus_py.testbed import JobFailed, Testbed, missing
 from theseus_py.testbed.job import Job
 
@@ -28,6 +30,7 @@ PART = "training"
 EMULATED_NCCL = "2.28.9"  # with PyTorch 2.11 on Python 3.12, as many machines with GPUs have them
 _HOSTS = _NICS = 2
 _FAULT_STEP, _SLOW = 10, 0.1
+_JAX = Program("jax", 60)
 _LAST_STEPS = 5  # whose time counts
 
 
@@ -96,6 +99,17 @@ class _Jobs:
             **{f"THESEUS_{kind}_DIR": str(state / kind.lower()) for kind in ("STATE", "RECORD", "CHECK")},
         }
 
+    def _command(self, programs: Sequence[Program]) -> list[str]:
+        first = self._bed.shape.management_address(0) if self._bed else "127.0.0.1"
+        if programs == [_JAX]:
+            # The hosts may share a GPU, and the same kernels must be chosen in both jobs.
+            settings = ["env", "XLA_PYTHON_CLIENT_PREALLOCATE=false", "XLA_FLAGS=--xla_gpu_autotune_level=0"]
+            arguments = [f"{first}:{free_port()}", str(_HOSTS), str(_JAX.steps)]
+            return [*settings, sys.executable, str(Path(__file__).with_name("jax_job.py")), *arguments]
+        python = cuda_torch.python_for(EMULATED_NCCL) if self._emulated else sys.executable
+        torchrun = [str(python), "-m", "torch.distributed.run", f"--nnodes={_HOSTS}", f"--nproc-per-node={self._each}"]
+        return [*torchrun, f"--master-addr={first}", *script_of(*programs)]
+
     def run(self, way: _Way, programs: Sequence[Program]) -> tuple[list[str], str]:
         """Returns the job's output, and why it has failed, if it has."""
         lines: list[str] = []
@@ -105,10 +119,7 @@ class _Jobs:
             if self._bed and way.has_slow_nic and f" step {_FAULT_STEP} " in line:
                 self._bed.cap(1, 0, _SLOW)
 
-        python = cuda_torch.python_for(EMULATED_NCCL) if self._emulated else sys.executable
-        torchrun = [str(python), "-m", "torch.distributed.run", f"--nnodes={_HOSTS}", f"--nproc-per-node={self._each}"]
-        torchrun.append(f"--master-addr={self._bed.shape.management_address(0) if self._bed else '127.0.0.1'}")
-        command = ["env", "-C", str(self._folder), *way.launcher, *torchrun, *script_of(*programs)]
+        command = ["env", "-C", str(self._folder), *way.launcher, *self._command(programs)]
         hosts = [(host, self._environment(host, way), dict[str, int]()) for host in range(_HOSTS)]
         try:
             Job(self._bed or _Loopback(), command, hosts, hear).wait(self._seconds)
@@ -133,25 +144,35 @@ def _row(way: _Way, program: Program, steps: Sequence[Step], reference: Sequence
     return Row(PART, f"{program.name}, {way.name}", BAD if wrong else GOOD, measured, against, "; ".join(wrong[:2]))
 
 
-def compare(gpus: int, emulated: bool, seconds: float) -> Iterator[Row]:
-    """A part. `seconds`: for each of its four jobs."""
+def _beside_nccl(jobs: _Jobs, ways: Sequence[_Way], programs: Sequence[Program]) -> Iterator[Row]:
+    """Only the first program runs with a slow NIC."""
+    references = {}
+    for way in (_ALONE, *ways):
+        chosen = programs[:1] if way.has_slow_nic else programs
+        lines, failure = jobs.run(way, chosen)
+        if failure:
+            yield Row(PART, f"{programs[0].name}, {way.name}", BAD, note=failure, values={"said": lines})
+        if way is _ALONE:
+            references = {each: steps_in(lines, each.name) for each in programs}
+            continue
+        for program in chosen:
+            if len(references[program]) == program.steps:
+                yield _row(way, program, steps_in(lines, program.name), references[program])
+
+
+def compare(gpus: int, emulated: bool, seconds: float, uses_jax: bool = False) -> Iterator[Row]:
+    """A part. `seconds`: for each of its jobs, of which PyTorch has four and JAX two."""
+    if uses_jax and (emulated or importlib.util.find_spec("jax") is None):
+        yield Row(PART, _JAX.name, LEFT_OUT, note="it needs a real GPU, and JAX in this Python")
+        return
     ways = list(_WAYS)
     if lacks := missing(priorities=False):
         yield Row(PART, ways.pop().name, LEFT_OUT, note=f"the hosts talk over loopback, because {lacks[0]}")
     width, tokens, rate = (128, 16, "50mbit") if emulated else (512, 256, "1gbit")
-    ddp = Program("ddp", 60, width, tokens=tokens)
-    programs = [ddp, *(Program(name, 10, width, tokens=tokens) for name in ("fsdp", "fsdp_bf16", "moe", "graph"))]
+    others = [Program(name, 10, width, tokens=tokens) for name in ("fsdp", "fsdp_bf16", "moe", "graph")]
+    programs = [Program("ddp", 60, width, tokens=tokens), *others]
+    if uses_jax:
+        programs, ways = [_JAX], [_WAYS[0] if lacks else _WAYS[-1]]
     hosts = contextlib.nullcontext() if lacks else Testbed(_HOSTS, _NICS, rate, burst=BURST_BYTES)
     with tempfile.TemporaryDirectory() as folder, hosts as bed:
-        jobs, references = _Jobs(bed, Path(folder), gpus, emulated, seconds), {}
-        for way in (_ALONE, *ways):
-            chosen = [ddp] if way.has_slow_nic else programs
-            lines, failure = jobs.run(way, chosen)
-            if failure:
-                yield Row(PART, way.name, BAD, note=failure, values={"said": lines})
-            if way is _ALONE:
-                references = {each: steps_in(lines, each.name) for each in programs}
-                chosen = []
-            for program in chosen:
-                if len(references[program]) == program.steps:
-                    yield _row(way, program, steps_in(lines, program.name), references[program])
+        yield from _beside_nccl(_Jobs(bed, Path(folder), gpus, emulated, seconds), ways, programs)

@@ -92,12 +92,12 @@ class RealNccl:
     def library(self) -> Path:
         return self.folder / "nvidia" / "nccl" / "lib" / "libnccl.so.2"
 
-    def at_defaults(self, state: Path, *preloaded: Path) -> dict[str, str]:
-        """A program that loads libnccl.so.2 gets NVIDIA's, unless ours is among `preloaded`."""
+    def at_defaults(self, state: Path) -> dict[str, str]:
+        """A program that loads libnccl.so.2 gets NVIDIA's."""
         (state / "topology.xml").write_text(topology())
         return {
             **environment(state, self.library),
-            "LD_PRELOAD": ":".join(map(str, [RUNTIME, *preloaded])),
+            "LD_PRELOAD": str(RUNTIME),
             "FAKE_PTX": str(self.folder / "ptx"),
             "FAKE_GPUS": str(GPUS),
             "FAKE_DRIVER": "13000",
@@ -107,10 +107,10 @@ class RealNccl:
             "NCCL_IB_DISABLE": "1",  # the system's RDMA devices are no part of this machine
         }
 
-    def environment(self, state: Path, *preloaded: Path) -> dict[str, str]:
+    def environment(self, state: Path) -> dict[str, str]:
         """The same with cheap communicators, for tests that make many."""
         return {
-            **self.at_defaults(state, *preloaded),
+            **self.at_defaults(state),
             "NCCL_RAS_ENABLE": "0",  # its port is fixed, and these jobs run side by side
             # Each channel has its own buffers, which are cleared when they are made.
             "NCCL_MAX_NCHANNELS": "2",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import faulthandler
+import functools
 import importlib
 import itertools
 import json
@@ -42,6 +43,11 @@ class Rank:
         self._meetings = itertools.count()
         self.use_gpu(int(os.environ["LOCAL_RANK"]))
         self.stream = self.new_stream()
+
+    @functools.cached_property
+    def theseus(self) -> ctypes.CDLL:
+        """What theseus.h declares."""
+        return ctypes.CDLL("libtheseus.so.0")
 
     def driver(self, function: str, *arguments: object) -> None:
         error = getattr(self.cuda, function)(*arguments)

@@ -36,7 +36,7 @@ class Stage:
         return child
 
     def _tag(self, kind: int) -> None:
-        assert self.rank.nccl.theseusSetCoflow(-1, -1, kind if self.tagged else NONE, -1, 0) == 0
+        assert self.rank.theseus.theseusSetCoflow(-1, -1, kind if self.tagged else NONE, -1, 0) == 0
 
     def _wait(self, result: int) -> None:
         self.rank.check(result)

@@ -60,7 +60,7 @@ def rounds(plugin: Plugin, sender: End, receiver: End, verbs: ctypes.CDLL) -> bo
 def counted() -> None:
     """What runs under callgrind."""
     verbs = ctypes.CDLL(str(VERBS), ctypes.RTLD_GLOBAL)
-    for library in (table_of_nccl(os.environ["THESEUS_NCCL"]), str(library_path(NET_PLUGIN))):
+    for library in (table_of_nccl(str(real_nccl.release().library)), str(library_path(NET_PLUGIN))):
         plugin = Plugin(library, VERSIONS[-1])
         plugin.optional = False
         plugin.devices()

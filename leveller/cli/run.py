@@ -13,6 +13,7 @@ import typer
 
 from leveller.cli.console import Failure, say
 from leveller.core.owners import LONGEST_NAME, is_job_name
+from theseus_common.launching import preloading, replace_process
 
 _LIBRARY = Path(__file__).resolve().parents[1] / "lib" / "libleveller_rdma.so"
 
@@ -31,7 +32,7 @@ def run(
 ) -> None:
     """Run a program so that the agent can mark its RDMA queue pairs.
 
-    The program may itself start others (torchrun, mpirun): they inherit the settings.
+    The program may itself start others (torchrun, srun): they inherit the settings.
     """
     if shutil.which(command[0]) is None:
         raise Failure(f"cannot run '{command[0]}': no such program", exit_code=127)
@@ -39,14 +40,11 @@ def run(
     if dry_run:
         say(" ".join([*(f"{name}={shlex.quote(value)}" for name, value in changes.items()), shlex.join(command)]))
         return
-    try:
-        os.execvpe(command[0], command, {**os.environ, **changes})
-    except OSError as error:
-        raise Failure(f"cannot run '{command[0]}': {error.strerror}", exit_code=126) from error
+    replace_process(command, changes)
 
 
 def settings_for(environment: Mapping[str, str], job: str, library: Path) -> dict[str, str]:
-    """Returns the variables to set; other preloaded libraries follow ours. Raises Failure without a name or library."""
+    """Returns the variables to set. Raises Failure without a name or library."""
     name = job or environment.get("LEVELLER_JOB", "")
     if not name:
         raise Failure("no job given: pass --job NAME, or set LEVELLER_JOB")
@@ -57,5 +55,4 @@ def settings_for(environment: Mapping[str, str], job: str, library: Path) -> dic
             f"{library.name} is not there: it is built where there are headers of verbs (Debian, Ubuntu: "
             "apt-get install libibverbs-dev; then install again). Jobs over TCP need LEVELLER_JOB alone"
         )
-    others = [entry for entry in environment.get("LD_PRELOAD", "").replace(":", " ").split() if entry != str(library)]
-    return {"LEVELLER_JOB": name, "LD_PRELOAD": ":".join([str(library), *others])}
+    return {"LEVELLER_JOB": name} | preloading(environment, library, hides="libibverbs.so")

@@ -36,6 +36,16 @@ ON_NCCL = "theseus: GPU calls run on NCCL 2.27.7 because "
 ON_BOTH = "theseus: GPU calls run on NCCL 2.27.7 or Theseus's kernels, whichever is faster, because `theseus check` has"
 ON_OURS = "theseus: GPU calls run on Theseus's kernels because "
 TUNE = {"THESEUS_TUNE": "1"}
+NO_NCCL = {"THESEUS_NCCL": "/nowhere/libnccl.so.2"}
+A_SUM = """
+import numpy, theseus_py
+from theseus_py import device
+
+ranks = theseus_py.init_all(2, [0, 1])
+with theseus_py.group():
+    for gpu, rank in enumerate(ranks):
+        rank.all_reduce(device.from_numpy(numpy.ones(4, "float32"), gpu))
+"""
 SMALL, LARGE = 1 << 10, 1 << 16
 
 
@@ -169,9 +179,16 @@ def test_after_a_pass(checked: Machine, blocking: bool, cuda_first: bool) -> Non
     assert checked.said_only(ON_BOTH)
 
 
-def test_without_a_real_nccl_ours_runs(machine: Machine) -> None:
-    assert machine.job(settings={"THESEUS_NCCL": "/nowhere/libnccl.so.2"})["on_nccl"] == 0
-    assert machine.said_only(ON_OURS, "finds no real NCCL", "has not run")
+def test_without_a_real_nccl_ours_runs_after_its_check(checked: Machine) -> None:
+    assert checked.job(settings=NO_NCCL)["on_nccl"] == 0
+    assert checked.said_only(ON_OURS, "finds no real NCCL")
+
+
+def test_without_a_real_nccl_and_a_check_the_call_says_why_it_fails(machine: Machine) -> None:
+    done = machine.run(sys.executable, "-c", A_SUM, **NO_NCCL)
+    assert done.returncode == 1
+    assert all(words in done.stderr.splitlines()[-1] for words in ("finds no real NCCL", "`theseus check` has not run"))
+    assert not machine.touched() & {"nvrtc", "module"}
 
 
 @pytest.mark.parametrize(

@@ -105,8 +105,8 @@ def test_a_published_schedule_with_a_wrong_result_never_runs(machine):
 @pytest.mark.parametrize(
     "settings", [{"THESEUS_DETERMINISTIC": "1"}, {"THESEUS_NCCL": "/nowhere"}], ids=["deterministic", "no NCCL"]
 )
-def test_a_wrong_result_is_an_error_where_nothing_else_can_run_the_call(machine, settings):
-    with machine.start("checking", {"FAKE_KERNELS": "skip"} | settings) as ranks:
+def test_a_wrong_result_is_an_error_where_nothing_else_can_run_the_call(checked, settings):
+    with checked.start("checking", {"FAKE_KERNELS": "skip"} | settings) as ranks:
         assert all(each["error"] for each in calls(ranks, times=1))
         assert "gave a wrong result on test data" in said(ranks)
 
@@ -147,5 +147,5 @@ call("all_gather", 1, 3, "float32", count=1_500_001)
 
 @pytest.mark.slow
 def test_sound_kernels_pass_for_every_kind_of_call(machine):
-    done = machine.run(THESEUS[0], "-c", EVERY_CALL, THESEUS_NCCL="/nowhere", FAKE_GPUS="3")
+    done = machine.run(THESEUS[0], "-c", EVERY_CALL, THESEUS_DEVICE="cuda", THESEUS_TUNE="1", FAKE_GPUS="3")
     assert done.returncode == 0 and "wrong" not in done.stderr, done.stderr

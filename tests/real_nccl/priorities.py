@@ -17,7 +17,7 @@ COUNT = 1024
 
 
 def tag(rank, kind, layer=-1):
-    assert rank.nccl.theseusSetCoflow(-1, -1, kind, layer, 0) == 0
+    assert rank.theseus.theseusSetCoflow(-1, -1, kind, layer, 0) == 0
 
 
 def highest_dscp(rank):
@@ -100,7 +100,7 @@ def children(rank, shares):
     parent, child, seen = rank.join(splitShare=shares), c_void_p(), []
     rank.check(rank.nccl.ncclCommSplit(parent, 0, rank.number, byref(child), None))
     for kind in (PP, DP):
-        assert rank.nccl.theseusBindCoflow(child, kind) == 0
+        assert rank.theseus.theseusBindCoflow(child, kind) == 0
         check_sum(rank, child, COUNT)
         seen.append(highest_dscp(rank))
     return seen
@@ -109,5 +109,5 @@ def children(rank, shares):
 def bound_before_nccl_starts(rank, kinds):
     for kind in kinds:
         comm = rank.join(minCTAs=1)
-        assert rank.nccl.theseusBindCoflow(comm, kind) == 0
+        assert rank.theseus.theseusBindCoflow(comm, kind) == 0
         check_sum(rank, comm, COUNT)

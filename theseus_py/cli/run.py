@@ -15,13 +15,14 @@ from typing import Annotated
 import typer
 
 from theseus_common.hermod_start import COMPARED_ROUNDS
+from theseus_common.launching import preloading, replace_process
 from theseus_py import AGENT_COMMAND, settings
 from theseus_py.cli.check import check_before_job
 from theseus_py.cli.console import Failure
-from theseus_py.cli.entering import entry_settings, for_other_hosts, preloading
+from theseus_py.cli.entering import entry_settings, for_other_hosts
 from theseus_py.cli.profiler import profiler_settings, real_nccl, warn_of_old_nccl
 from theseus_py.cli.topo import near_nics_setting
-from theseus_py.drop_in import NET_PLUGIN, PROFILER, library_path
+from theseus_py.drop_in import NET_PLUGIN, PROFILER, has_driver, library_path
 from theseus_py.errors import TheseusError
 from theseus_py.launch import launched
 
@@ -111,10 +112,7 @@ def run(  # lizard forgives: its parameters are the command's options
         warn_of_old_nccl(environment)
     if not no_check and chosen is drop_in_settings:
         check_before_job(tune)
-    try:
-        os.execvpe(command[0], command, {**os.environ, **changes})
-    except OSError as error:
-        raise Failure(f"cannot run '{command[0]}': {error.strerror}", exit_code=126) from error
+    replace_process(command, changes)
 
 
 def _refuse_conflicts(*, net_plugin: bool, watch: bool, replace_gloo: bool, tune: bool, no_healing: bool) -> None:
@@ -169,6 +167,8 @@ def drop_in_settings(environment: Mapping[str, str], job: str | None) -> dict[st
     """Returns the variables that replace NCCL. The real NCCL behind it finds the net plugin too, if that is named."""
     changes = plugin_settings(environment, job) if environment.get("NCCL_NET_PLUGIN") == "theseus" else {}
     environment = {**environment, **changes}
+    if not has_driver():
+        changes["_THESEUS_HAS_NO_GPU"] = "1"  # see la_preinit
     return changes | entry_settings(environment, find_library()) | job_settings(environment, job)
 
 
@@ -183,7 +183,8 @@ def plugin_settings(environment: Mapping[str, str], job: str | None) -> dict[str
     users = environment.get("NCCL_NET_PLUGIN", "").split(",")
     by_path = any(Path(each).name == library.name for each in users)
     if not by_path and (runs_alone or (found := real_nccl()) is None or found[1] < _FIRST_NCCL_WITH_PATHS):
-        changes = preloading(environment, library) | job_settings(environment, job) | {"NCCL_NET_PLUGIN": "theseus"}
+        changes = preloading(environment, library, hides="libnccl-net")
+        changes |= job_settings(environment, job) | {"NCCL_NET_PLUGIN": "theseus"}
     else:
         changes = job_settings(environment, job) | {"NCCL_NET_PLUGIN": str(library)}
     # NCCL 2.28 and 2.29 would forget the plugin with the last communicator.

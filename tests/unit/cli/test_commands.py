@@ -14,7 +14,7 @@ import pytest
 import theseus_py
 from theseus_py.cli import main
 from theseus_py.cli.names import collective_of
-from theseus_py.cli.run import plugin_settings, settings_for, shell_line
+from theseus_py.cli.run import job_settings, plugin_settings, shell_line
 from theseus_py.perf.launcher import JsonFile
 
 
@@ -96,23 +96,21 @@ def test_collectives_by_their_many_names() -> None:
     assert collective_of("all_to_all") == "alltoall"
 
 
-def test_run_keeps_other_preloads_and_the_job() -> None:
-    """Ours comes first and once; what the user preloads or has named stays."""
-    library = Path("/x/libnccl.so.2")
-    before = {"LD_PRELOAD": "/a.so /x/libnccl.so.2", "THESEUS_JOB_ID": "night", "THESEUS_AGENT": "off"}
-    after = before | settings_for(before, library, None)
+def test_run_keeps_the_job_and_the_agent() -> None:
+    before = {"THESEUS_JOB_ID": "night", "THESEUS_AGENT": "off"}
+    after = before | job_settings(before, None)
     assert "theseus_py.agent" in after.pop("THESEUS_DEFAULT_AGENT")
-    assert after == {**before, "LD_PRELOAD": "/x/libnccl.so.2:/a.so"}
-    assert "THESEUS_AGENT" not in settings_for({}, library, None), "a settings file may switch the agent off"
-    assert settings_for({}, library, "mine")["THESEUS_JOB_ID"] == "mine"
-    assert settings_for({}, library, None)["THESEUS_JOB_ID"] != settings_for({}, library, None)["THESEUS_JOB_ID"]
+    assert after == before
+    assert "THESEUS_AGENT" not in job_settings({}, None), "a settings file may switch the agent off"
+    assert job_settings({}, "mine")["THESEUS_JOB_ID"] == "mine"
+    assert job_settings({}, None)["THESEUS_JOB_ID"] != job_settings({}, None)["THESEUS_JOB_ID"]
 
 
 def test_ranks_that_each_start_by_run_get_one_name() -> None:
     """As under `srun theseus run -- PROGRAM`: ranks with different names would refuse each other."""
 
     def name(**environment: str) -> str | None:
-        return settings_for(environment, Path("/x/libnccl.so.2"), None).get("THESEUS_JOB_ID")
+        return job_settings(environment, None).get("THESEUS_JOB_ID")
 
     first, second, other = (
         name(SLURM_PROCID=rank, SLURM_NTASKS="2", SLURM_JOB_ID=job)

@@ -184,7 +184,7 @@ def test_run_sets_the_job_and_the_library(tmp_path: Path) -> None:
     library.touch()
     assert settings_for({"LD_PRELOAD": "a.so b.so", "LEVELLER_JOB": "x"}, "", library) == {
         "LEVELLER_JOB": "x",
-        "LD_PRELOAD": f"{library}:a.so:b.so",
+        "LD_PRELOAD": f"a.so:b.so:{library}",
     }
     with pytest.raises(Failure, match="no job given"):
         settings_for({}, "", library)

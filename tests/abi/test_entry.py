@@ -1,0 +1,170 @@
+"""Apart from its calls of NCCL, a process under `theseus run` is the one that it would have been."""
+
+import os
+import platform
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.rigs import machine
+from benchmarks.rigs.cluster import THESEUS
+from theseus_common.command import Failure
+from theseus_common.entry import ENTRY
+from theseus_py.cli.entering import entry_settings, for_other_hosts
+
+pytestmark = pytest.mark.skipif(not machine.FAKE_NCCL.exists(), reason="no emulated machine: run make test")
+
+RUN = [*THESEUS, "run", "--"]
+LINKED = ["-Wl,--no-as-needed", machine.FAKE_NCCL, f"-Wl,-rpath,{machine.FAKE_NCCL.parent}"]
+# The list of docs/internals/entry.md.
+VARIABLES = {"LD_AUDIT", "NCCL_PROFILER_PLUGIN", "PYTHONPATH", "THESEUS_DEFAULT_AGENT", "THESEUS_JOB_ID"}
+SYMBOLS = ["malloc", "dlopen", "dlsym", "getenv", "__cxa_throw", "ncclGetVersion", "ncclAllReduce", "ncclCommSuspend"]
+# Only Theseus's message names the function.
+REFUSED_CALL = """
+#include <stdio.h>
+int ncclCommCount(void*, int*);
+const char* ncclGetLastError(void*);
+int main(void) { return ncclCommCount(0, 0) == 0 || puts(ncclGetLastError(0)) < 0; }
+"""
+OURS = "ncclCommCount"
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Runs a command on a machine with GPUs, where NCCL is in no folder that the loader searches by itself."""
+
+    def run(*command, **settings):
+        kept = {name: os.environ[name] for name in ("PATH", "HOME", "XDG_STATE_HOME")}
+        environment = kept | {"LD_LIBRARY_PATH": str(machine.LIBRARIES), "FAKE_MACHINE": str(tmp_path)} | settings
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+        assert done.returncode == 0, done.stderr
+        return done.stdout + done.stderr
+
+    return run
+
+
+def compiled(target, source, *flags):
+    subprocess.run(["cc", "-xc", "-", "-xnone", "-o", target, *flags], input=source, text=True, check=True)
+    return target
+
+
+def facts(output):
+    found = set()
+    for kind, _, text in (line.partition(" ") for line in output.splitlines()):
+        if kind == "map" and "/" in text:
+            found.add((kind, Path(text.split(maxsplit=5)[5]).name))
+        elif kind == "status" and text.startswith(("SigBlk", "SigIgn", "SigCgt", "Umask", "Threads", "Cpus_allowed")):
+            found.add((kind, text))
+        elif kind not in ("map", "status"):
+            found.add((kind, text))
+    return found
+
+
+def test_a_process_differs_from_a_plain_one_by_the_stated_list(start, tmp_path):
+    probe = compiled(tmp_path / "probe", Path(__file__).with_name("entered.c").read_text(), *LINKED)
+    plain, ours = (facts(start(*before, probe, *SYMBOLS, LANG="C")) for before in ([], RUN))
+    assert plain - ours == {("symbol", f"ncclAllReduce {machine.FAKE_NCCL}")}
+    added = {(kind, text.partition("=")[0].split()[0]) for kind, text in ours - plain}
+    assert added == {("map", ENTRY), ("symbol", "ncclAllReduce"), *(("variable", name) for name in VARIABLES)}
+
+
+def test_what_enters_needs_only_libc(folder):
+    needed = subprocess.check_output(["readelf", "-d", folder / ENTRY], text=True)
+    assert [line.split()[-1] for line in needed.splitlines() if "NEEDED" in line] == ["[libc.so.6]"]
+
+
+@pytest.mark.parametrize("flags", [[], ["-Wl,-z,now", "-fno-plt"], ["-no-pie"], ["-fsanitize=address"]], ids=str)
+def test_a_linked_program_reaches_theseus_however_it_is_bound(start, tmp_path, flags):
+    program = compiled(tmp_path / "program", REFUSED_CALL, *LINKED, *flags)
+    assert OURS in start(*RUN, program, ASAN_OPTIONS="detect_leaks=0")
+
+
+def test_a_program_for_which_the_loader_finds_no_nccl_gets_ours(start, tmp_path):
+    assert OURS in start(*RUN, compiled(tmp_path / "program", REFUSED_CALL, machine.FAKE_NCCL))
+
+
+def test_a_program_sees_the_version_and_the_functions_of_its_own_nccl(start):
+    program = f"""
+import ctypes, os
+nccl, version = ctypes.CDLL({str(machine.FAKE_NCCL)!r}), ctypes.c_int()
+nccl.ncclCommCount(None, ctypes.byref(version)) if "LD_AUDIT" in os.environ else None
+nccl.ncclGetVersion(ctypes.byref(version))
+print("has", version.value, hasattr(nccl, "ncclParamBind"))
+"""
+    assert "has 22707 False" in start(*RUN, sys.executable, "-c", program)
+
+
+def test_a_preloaded_tracer_sees_the_calls_and_passes_them_to_theseus(start, tmp_path):
+    source = """
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <stdio.h>
+int ncclCommCount(void* comm, int* count) {
+  puts("traced");
+  return ((int (*)(void*, int*))dlsym(RTLD_NEXT, "ncclCommCount"))(comm, count);
+}
+"""
+    tracer = compiled(tmp_path / "tracer.so", source, "-shared", "-fPIC")
+    said = start(*RUN, compiled(tmp_path / "program", REFUSED_CALL, *LINKED), LD_PRELOAD=str(tracer))
+    assert said.count("traced") == 1 and OURS in said
+
+
+@pytest.mark.parametrize("way", ["theseus run", "LD_PRELOAD"])
+def test_a_program_keeps_the_cxx_runtime_of_its_rpath(start, tmp_path, folder, way):
+    """As conda's Python does, whose modules need a newer one than the system's."""
+    system = subprocess.check_output(["c++", "-print-file-name=libstdc++.so.6"], text=True).strip()
+    own = shutil.copy(system, tmp_path / "libstdc++.so.6")
+    source = """
+#include <dlfcn.h>
+#include <stdlib.h>
+int main(void) { return !dlopen("libstdc++.so.6", RTLD_NOW) || system("cat /proc/$PPID/maps"); }
+"""
+    program = compiled(tmp_path / "program", source, "-Wl,--disable-new-dtags,-rpath,$ORIGIN")
+    maps = start(*(RUN if way == "theseus run" else ["env", f"LD_PRELOAD={folder / 'libnccl.so.2'}"]), program)
+    assert {line.split()[-1] for line in maps.splitlines() if "libstdc++" in line} == {str(own)}
+
+
+def test_theseus_may_lie_in_a_folder_with_a_space(start, tmp_path, folder):
+    (tmp_path / "My Projects").symlink_to(folder.resolve())
+    settings = entry_settings({}, tmp_path / "My Projects" / "libnccl.so.2")
+    assert OURS in start(compiled(tmp_path / "program", REFUSED_CALL, *LINKED), **settings)
+    with pytest.raises(Failure, match="has a colon: install it in another folder"):
+        entry_settings({}, Path("/a:b/libnccl.so.2"))
+
+
+def test_a_job_runs_on_its_nccl_if_theseus_does_not_load(start, tmp_path, folder):
+    source = """
+int ncclGroupStart(void), ncclGroupEnd(void);
+int main(void) { return ncclGroupStart() || ncclGroupEnd(); }
+"""
+    said = start(compiled(tmp_path / "program", source, *LINKED), LD_AUDIT=shutil.copy(folder / ENTRY, tmp_path))
+    assert said.count("Theseus does not load") == 1
+
+
+def test_an_old_glibc_gets_a_preload_between_the_users_tools_and_the_users_nccl(monkeypatch):
+    monkeypatch.setattr(platform, "libc_ver", lambda: ("glibc", "2.34"))
+    settings = entry_settings({"LD_PRELOAD": "libasan.so /x/libnccl.so.2 /site/libnccl.so"}, Path("/x/libnccl.so.2"))
+    assert settings == {"LD_PRELOAD": "libasan.so:/x/libnccl.so.2:/site/libnccl.so"}
+
+
+LIST = "OMPI_MCA_mca_base_env_list"
+
+
+@pytest.mark.parametrize(
+    ("kind", "words", "environment", "expected", "further"),
+    [
+        ("Open MPI", "-n 2 a", {}, "-x A -x B -n 2 a", {}),
+        ("Open MPI", "a : b", {}, "-x A -x B a : -x A -x B b", {}),
+        ("Open MPI", "--mca mca_base_env_list C a", {}, "--mca mca_base_env_list C;A;B a", {}),
+        ("Open MPI", "a", {LIST: "C"}, "a", {LIST: "C;A;B"}),
+        ("HYDRA", "-n 2 a", {}, "-n 2 a", {}),
+    ],
+)
+def test_open_mpi_is_told_to_pass_the_settings_on(tmp_path, kind, words, environment, expected, further):
+    (mpirun := tmp_path / "mpirun").write_text(f"#!/bin/sh\necho 'mpirun ({kind}) 5.0'")
+    mpirun.chmod(0o755)
+    command, variables = for_other_hosts([str(mpirun), *words.split()], environment, ["A", "B"])
+    assert (command[1:], variables) == (expected.split(), further)
