@@ -54,7 +54,7 @@ def test_a_job_heals_and_has_its_steps_and_right_averages(newest, tmp_path, way)
             with contextlib.suppress(ValueError):  # no record yet
                 return Summary(read(newest_record(tmp_path / "records", ""))).steps
 
-        assert job.until(steps)
+        job.until(lambda: (steps() or 0) >= 10)
         assert_heals(job)
 
 
