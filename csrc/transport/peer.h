@@ -15,15 +15,15 @@ namespace theseus {
 
 // Under THESEUS_DEVICE=auto: what a rank can do on its GPU. Its `device` is host until the ranks have chosen.
 struct GpuOffer {
-  bool made = false;          // false: it has no GPU in use
-  bool needed = false;        // its caller has named the GPU, or has passed memory of it
-  bool passed = false;        // `theseus check`; also true where its verdict does not matter
-  std::string failure;        // of that check; empty: it has passed, or not run
-  int32_t nccl_version = 0;   // of its real NCCL; 0: there is none
+  bool made = false;           // false: it has no GPU in use
+  bool needed = false;         // its caller has named the GPU, or has passed memory of it
+  bool passed = false;         // `theseus check`; also true where its verdict does not matter
+  std::string failure;         // of that check; empty: it has passed, or not run
+  int32_t nccl_version = 0;    // of its real NCCL; 0: there is none
   bool may_share_gpu = false;  // that NCCL takes several ranks on one GPU
-  bool tunes = false;         // its settings ask for the tuner
-  uint8_t announced = 0;      // a bit for each choice that earlier communicators of its process have printed
-  bool shares_memory = true;  // replaces Peer::shared_memory if this library's kernels run
+  bool tunes = false;          // its settings ask for the tuner
+  uint8_t announced = 0;       // a bit for each choice that earlier communicators of its process have printed
+  bool shares_memory = true;   // replaces Peer::shared_memory if this library's kernels run
 };
 
 struct RdmaOffer {

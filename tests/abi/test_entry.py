@@ -56,9 +56,9 @@ def facts(output):
     for kind, _, text in (line.partition(" ") for line in output.splitlines()):
         if kind == "map" and "/" in text:
             found.add((kind, Path(text.split(maxsplit=5)[5]).name))
-        elif kind == "status" and text.startswith(("SigBlk", "SigIgn", "SigCgt", "Umask", "Threads", "Cpus_allowed")):
-            found.add((kind, text))
-        elif kind not in ("map", "status"):
+        elif (
+            kind == "status" and text.startswith(("SigBlk", "SigIgn", "SigCgt", "Umask", "Threads", "Cpus_allowed"))
+        ) or kind not in ("map", "status"):
             found.add((kind, text))
     return found
 

@@ -27,7 +27,9 @@ def rank_that(way, release, folder):
         "opens it by path": [f'-DOPENS="{release.library}"'],
     }[way]
     source = ROOT / "tests" / "real_nccl" / "stepping_rank.c"
-    subprocess.run(["cc", f"-I{HEADERS}", source, LIBRARIES / "libcuda.so.1", *flags, "-o", folder / "rank"], check=True)
+    subprocess.run(
+        ["cc", f"-I{HEADERS}", source, LIBRARIES / "libcuda.so.1", *flags, "-o", folder / "rank"], check=True
+    )
     return str(folder / "rank")
 
 

@@ -14,7 +14,8 @@ GpuJoin::GpuJoin(Team& team, std::vector<Peer>& peers, std::unique_ptr<RealComm>
 
 Result<std::unique_ptr<RealComm>> GpuJoin::start(RankControl& control, const NcclJoin& join, const Deadline& deadline) {
   if (choice_.library == GpuLibrary::None && !choice_.why.empty()) {
-    team_.gpu_failure = Status::usage(describe(choice_, 0, false) + ". Theseus's kernels run once that check has passed");
+    team_.gpu_failure =
+        Status::usage(describe(choice_, 0, false) + ". Theseus's kernels run once that check has passed");
   }
   control.fail_open(has_nccl(choice_.library));
   if (has_kernels(choice_.library)) {

@@ -107,7 +107,9 @@ LibraryChoice choose_library(std::span<const Peer> peers, const std::string& nee
   if (no_nccl.empty()) no_nccl = missing_nccl(peers);
   // A need can arise while the job runs, too late for a check.
   const std::string refusal = missing_pass(peers, /*only_failures=*/!need.empty());
-  if (!no_nccl.empty()) return refusal.empty() ? LibraryChoice{GpuLibrary::Ours, no_nccl} : LibraryChoice{GpuLibrary::None, no_nccl + ", and " + refusal};
+  if (!no_nccl.empty())
+    return refusal.empty() ? LibraryChoice{GpuLibrary::Ours, no_nccl}
+                           : LibraryChoice{GpuLibrary::None, no_nccl + ", and " + refusal};
   if (need.empty() && !std::ranges::all_of(peers, [](const Peer& peer) { return peer.offer.tunes; })) {
     return {GpuLibrary::Nccl, "nothing has asked for Theseus's kernels, as `theseus run --tune` does"};
   }

@@ -19,7 +19,8 @@ enum Number : uint8_t {
 
 // NOLINTNEXTLINE(modernize-avoid-c-arrays): the table decides its length
 Function all[] = {
-#define NCCL_FUNCTION(disposition, version, type, name, parameters, arguments) {#name, reinterpret_cast<void*>(&::name)},
+#define NCCL_FUNCTION(disposition, version, type, name, parameters, arguments) \
+  {#name, reinterpret_cast<void*>(&::name)},
 #include "nccl_api/nccl_api.def"
 };
 
@@ -54,8 +55,8 @@ const char* beside_entry(const char* name) {
 
 extern "C" {
 
-#define NCCL_FUNCTION(disposition, version, type, name, parameters, arguments)                         \
-  type name parameters {                                                                               \
+#define NCCL_FUNCTION(disposition, version, type, name, parameters, arguments)                              \
+  type name parameters {                                                                                    \
     return reinterpret_cast<decltype(&name)>(theseus::entry::target_of(theseus::entry::k##name)) arguments; \
   }
 #include "nccl_api/nccl_api.def"

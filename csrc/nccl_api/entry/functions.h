@@ -9,7 +9,7 @@ namespace theseus::entry {
 struct Function {
   const char* name;
   void* stub;
-  void* original = nullptr;            // in the program's NCCL
+  void* original = nullptr;             // in the program's NCCL
   std::atomic<void*> target = nullptr;  // null until the first call
 };
 
