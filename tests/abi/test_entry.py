@@ -21,6 +21,7 @@ RUN = [*THESEUS, "run", "--"]
 LINKED = ["-Wl,--no-as-needed", machine.FAKE_NCCL, f"-Wl,-rpath,{machine.FAKE_NCCL.parent}"]
 # The list of docs/internals/entry.md.
 VARIABLES = {"LD_AUDIT", "NCCL_PROFILER_PLUGIN", "PYTHONPATH", "THESEUS_DEFAULT_AGENT", "THESEUS_JOB_ID"}
+INHERITED_STATE = ("SigBlk", "SigIgn", "SigCgt", "Umask", "Threads", "Cpus_allowed")
 SYMBOLS = ["malloc", "dlopen", "dlsym", "getenv", "__cxa_throw", "ncclGetVersion", "ncclAllReduce", "ncclCommSuspend"]
 # Only Theseus's message names the function.
 REFUSED_CALL = """
@@ -52,15 +53,10 @@ def compiled(target, source, *flags):
 
 
 def facts(output):
-    found = set()
-    for kind, _, text in (line.partition(" ") for line in output.splitlines()):
-        if kind == "map" and "/" in text:
-            found.add((kind, Path(text.split(maxsplit=5)[5]).name))
-        elif (
-            kind == "status" and text.startswith(("SigBlk", "SigIgn", "SigCgt", "Umask", "Threads", "Cpus_allowed"))
-        ) or kind not in ("map", "status"):
-            found.add((kind, text))
-    return found
+    lines = [tuple(line.split(" ", 1)) for line in output.splitlines()]
+    files = {("map", Path(text.split(maxsplit=5)[5]).name) for kind, text in lines if kind == "map" and "/" in text}
+    state = {(kind, text) for kind, text in lines if kind == "status" and text.startswith(INHERITED_STATE)}
+    return files | state | {(kind, text) for kind, text in lines if kind not in ("map", "status")}
 
 
 def test_a_process_differs_from_a_plain_one_by_the_stated_list(start, tmp_path):

@@ -9,6 +9,10 @@
 #include "nccl_api/include/nccl.h"
 #include "nccl_api/include/nccl_device.h"
 
+// NCCL's headers lack some of them.
+#define NCCL_FUNCTION(disposition, version, type, name, parameters, arguments) extern "C" type name parameters;
+#include "nccl_api/nccl_api.def"
+
 namespace theseus::entry {
 namespace {
 
