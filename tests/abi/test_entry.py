@@ -26,11 +26,11 @@ SYMBOLS = ["malloc", "dlopen", "dlsym", "getenv", "__cxa_throw", "ncclGetVersion
 # Only Theseus's message names the function.
 REFUSED_CALL = """
 #include <stdio.h>
-int ncclCommCount(void*, int*);
+int ncclCommGetAsyncError(void*, int*);
 const char* ncclGetLastError(void*);
-int main(void) { return ncclCommCount(0, 0) == 0 || puts(ncclGetLastError(0)) < 0; }
+int main(void) { return ncclCommGetAsyncError(0, 0) == 0 || puts(ncclGetLastError(0)) < 0; }
 """
-OURS = "ncclCommCount"
+OURS = "ncclCommGetAsyncError"
 
 
 @pytest.fixture
@@ -84,9 +84,9 @@ def test_a_program_for_which_the_loader_finds_no_nccl_gets_ours(start, tmp_path)
 
 def test_a_program_sees_the_version_and_the_functions_of_its_own_nccl(start):
     program = f"""
-import ctypes, os
+import ctypes
 nccl, version = ctypes.CDLL({str(machine.FAKE_NCCL)!r}), ctypes.c_int()
-nccl.ncclCommCount(None, ctypes.byref(version)) if "LD_AUDIT" in os.environ else None
+nccl.ncclCommGetAsyncError(None, None)
 nccl.ncclGetVersion(ctypes.byref(version))
 print("has", version.value, hasattr(nccl, "ncclParamBind"))
 """
@@ -98,9 +98,9 @@ def test_a_preloaded_tracer_sees_the_calls_and_passes_them_to_theseus(start, tmp
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <stdio.h>
-int ncclCommCount(void* comm, int* count) {
+int ncclCommGetAsyncError(void* comm, int* count) {
   puts("traced");
-  return ((int (*)(void*, int*))dlsym(RTLD_NEXT, "ncclCommCount"))(comm, count);
+  return ((int (*)(void*, int*))dlsym(RTLD_NEXT, "ncclCommGetAsyncError"))(comm, count);
 }
 """
     tracer = compiled(tmp_path / "tracer.so", source, "-shared", "-fPIC")

@@ -36,7 +36,7 @@ def _is_open_mpi(program: str) -> bool:
 def for_other_hosts(
     command: Sequence[str], environment: Mapping[str, str], names: Iterable[str]
 ) -> tuple[list[str], dict[str, str]]:
-    """Returns the command and further variables with which Open MPI passes `names` on, as other launchers do unasked."""
+    """Returns the command and variables with which Open MPI passes `names` on, as other launchers do unasked."""
     words, names = list(command), list(names)
     if not _is_open_mpi(words[0]):
         return words, {}
