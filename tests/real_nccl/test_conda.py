@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.rigs.cluster import Cluster
-from benchmarks.rigs.machine import LIBRARIES, ROOT
+from benchmarks.rigs.machine import LIBRARIES, ROOT, RUNTIME
 from benchmarks.rigs.steps import Program, differences, steps_in
 from benchmarks.rigs.training import inherited, script_of
 from real_nccl.test_entry import SIMPLE, assert_heals, rank_that
@@ -48,7 +48,7 @@ def test_a_job_that_open_mpi_starts_from_one_host_heals(newest, tmp_path):
     (ssh := tmp_path / "ssh").write_text(f'#!/bin/sh\nshift\necho "$*" >{pipe}\n')
     ssh.chmod(0o755)
     mpirun = [*RUN, "--", str(BIN / "mpirun"), "--allow-run-as-root", "--bind-to", "none", "--host", "host0:2,host1:2"]
-    mpirun += ["--prtemca", "plm_ssh_agent", str(ssh), "--prtemca", "plm_ssh_args", ""]
+    mpirun += ["--prtemca", "plm_ssh_agent", str(ssh)]
     mpirun += ["--prtemca", "prte_if_include", "mgmt0", rank_that("links NCCL", newest, tmp_path)]
     login = f"""
         export NCCL_HOSTID=host$RANK THESEUS_AGENT=; unset THESEUS_JOB_ID
@@ -65,6 +65,8 @@ def test_a_job_that_open_mpi_starts_from_one_host_heals(newest, tmp_path):
 def test_a_job_that_calls_sglangs_wrapper_heals(newest):
     rank = [str(BIN / "python"), str(Path(__file__).with_name("wrapped_rank.py"))]
     settings = {"SGLANG_NCCL_SO_PATH": str(newest.library), "LD_LIBRARY_PATH": str(LIBRARIES), "PYTHONPATH": ""}
+    # The emulator is preloaded, and would bring the system's C++ runtime.
+    settings["LD_PRELOAD"] = f"{BIN.parent}/lib/libstdc++.so.6:{RUNTIME}"
     with Cluster(newest, hosts=2, ranks_per_host=2, rate="50mbit") as job:
         job.start("", [*RUN, "--", *rank], settings, own_nics=False)
         assert_heals(job)

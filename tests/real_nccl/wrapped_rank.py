@@ -11,7 +11,7 @@ from pathlib import Path
 COUNT, FLOAT32, SUM = 1 << 16, 7, 0
 
 # Importing its package would need all that SGLang serves models with.
-(source,) = (each for each in importlib.metadata.files("sglang") if each.name == "pynccl_wrapper.py")
+(source,) = (each for each in importlib.metadata.files("sglang") if each.match("srt/distributed/*/pynccl_wrapper.py"))
 wrapper = runpy.run_path(source.locate())
 nccl, cuda = wrapper["NCCLLibrary"](), ctypes.CDLL("libcuda.so.1")
 rank, ranks, folder = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), Path(os.environ["FAKE_MACHINE"])
