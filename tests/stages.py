@@ -96,7 +96,7 @@ ON_CHANGE = {
             *(*LIBRARY, *GPU_MACHINE, "csrc/net_plugin", "csrc/net_check", "csrc/profiler", "benchmarks/verbs"),
             *("benchmarks/gpu", "benchmarks/hardware", "benchmarks/harness", "benchmarks/scoreboard"),
             *("csrc/leveller_shim", "theseus_py/testbed", "tests/process", "tests/cluster"),
-            *("theseus_py/cli", "theseus_py/agent", "theseus_py/check", "theseus_py/torch"),
+            *("theseus_py/cli", "theseus_py/agent", "theseus_py/check", "theseus_py/torch", "theseus_py/report"),
             *("tests/abi", "tests/real_nccl", "tests/training", "tests/site_plugin", "tests/unit/leveller_shim"),
         ),
     ),

@@ -40,7 +40,7 @@ std::string version_text(int version);
 
 // Files that may be an NCCL, the likeliest first. Under `theseus run`, the first is the one that the loader has chosen.
 // Where ours has taken its name, they are: those loaded by path, as PyTorch's is; those on the search paths of the
-// libraries that need one; and those in Python packages, LD_LIBRARY_PATH and the system's folders. Nothing is loaded.
+// libraries that need one; and those in LD_LIBRARY_PATH, Python packages and the system's folders. Nothing is loaded.
 std::vector<std::string> nccl_places();
 
 }  // namespace theseus::nccl

@@ -44,12 +44,12 @@ std::vector<std::string> nccl_places() {
   for (link_map* user : libraries_that_name(DT_NEEDED, kName)) {
     for (const fs::path& folder : search_path_of(user)) places.add(folder / kName);
   }
-  for (const fs::path& packages : loaded.packages) places.add(packages / "nvidia/nccl/lib" / kName);
   if (const char* paths = std::getenv("LD_LIBRARY_PATH"); paths != nullptr) {
     std::istringstream folders(paths);
     for (std::string folder; std::getline(folders, folder, ':');)
       if (!folder.empty()) places.add(fs::path(folder) / kName);
   }
+  for (const fs::path& packages : loaded.packages) places.add(packages / "nvidia/nccl/lib" / kName);
   for (const char* variable : {"NCCL_HOME", "CONDA_PREFIX", "CUDA_HOME"}) {
     const char* root = std::getenv(variable);
     if (root == nullptr || *root == '\0') continue;
