@@ -129,7 +129,8 @@ Result<CommConfig> read_config(const char* function, const ncclConfig_t* config)
     THESEUS_TRY(check_range(function, member.name, options.*member.member, member.low, member.high));
   }
   THESEUS_TRY(check_ctas(function, options.minCTAs, options.maxCTAs));
-  if (options.blocking != kUnset) result.blocking = options.blocking == 1;
+  // As in NCCL, the variable overrules the program.
+  if (options.blocking != kUnset && !is_set("NCCL_COMM_BLOCKING")) result.blocking = options.blocking == 1;
   if (options.minCTAs != kUnset) result.min_blocks = options.minCTAs;
   if (options.maxCTAs != kUnset) result.max_blocks = options.maxCTAs;
   result.split_share = options.splitShare == 1;

@@ -13,7 +13,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from benchmarks.rigs.machine import FAKE_NCCL
@@ -171,10 +170,7 @@ def test_non_blocking(run: Runner) -> None:
 def test_found_without_being_named(run: Runner, tmp_path: Path) -> None:
     """In LD_LIBRARY_PATH; our own, which is loaded already and stands there first, is passed over."""
     library = copy_fake(tmp_path / "elsewhere")
-    # An NCCL in the site-packages of a loaded library comes first, and torch brings one. So NumPy loads from elsewhere.
-    for folder in Path(np.__file__).parents[1].glob("numpy*"):
-        (tmp_path / folder.name).symlink_to(folder)
-    calls = run("one_operation", LD_LIBRARY_PATH=f"{run.ours}:{library.parent}", PYTHONPATH=str(tmp_path))
+    calls = run("one_operation", LD_LIBRARY_PATH=f"{run.ours}:{library.parent}")
     assert counted(calls)["ncclAllReduce"] == 4
 
 

@@ -6,7 +6,7 @@ import time
 from ctypes import byref, c_void_p
 
 import numpy as np
-from abi.binding import IN_PROGRESS, SUCCESS, SUM, CollConfig, Config, pointer, size
+from abi.binding import IN_PROGRESS, SUCCESS, SUM, CollConfig, Config, UniqueId, pointer, size
 
 from benchmarks.rigs.rank import FLOAT32, INT32, all_reduce, with_values
 
@@ -204,8 +204,14 @@ def non_blocking_children(rank):
             rank.check(rank.nccl.ncclCommDestroy(each))
 
 
-def blocking_by_its_config(rank):
-    check_sum(rank, rank.join(blocking=1), 8)
+def start_with_config(rank, blocking):
+    """Returns what ncclCommInitRankConfig itself returns."""
+    unique_id = UniqueId.from_buffer_copy(rank.meet(bytes(rank.nccl.unique_id()) if rank.number == 0 else b""))
+    comm, config = c_void_p(), with_values(Config.default(), {"blocking": blocking})
+    result = rank.nccl.ncclCommInitRankConfig(byref(comm), rank.ranks, unique_id, rank.number, config)
+    rank.check(result, comm)
+    check_sum(rank, comm, 8)
+    return result
 
 
 def launch_event_on_host_memory(rank):

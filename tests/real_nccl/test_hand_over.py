@@ -66,8 +66,12 @@ def test_non_blocking_communicators_outlive_the_threads_that_made_them(release):
     run(release, "nccl", "cases.non_blocking_children")
 
 
-def test_a_blocking_config_holds_although_nccl_lets_its_variable_win(newest):
-    run(newest, "nccl", "cases.blocking_by_its_config", settings={"NCCL_COMM_BLOCKING": "0"})
+@BOTH_MODES
+def test_nccls_variable_overrules_the_config_on_blocking(newest, blocking):
+    settings = {"NCCL_COMM_BLOCKING": str(1 - blocking)}
+    for engine in (ALONE, "nccl"):
+        results = run(newest, engine, "cases.start_with_config", settings=settings, blocking=blocking)
+        assert results == [IN_PROGRESS if blocking else 0] * 2
 
 
 @BOTH_MODES
