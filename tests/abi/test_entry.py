@@ -20,7 +20,14 @@ pytestmark = pytest.mark.skipif(not machine.FAKE_NCCL.exists(), reason="no emula
 RUN = [*THESEUS, "run", "--"]
 LINKED = ["-Wl,--no-as-needed", machine.FAKE_NCCL, f"-Wl,-rpath,{machine.FAKE_NCCL.parent}"]
 # The list of docs/internals/entry.md.
-VARIABLES = {"LD_AUDIT", "NCCL_PROFILER_PLUGIN", "PYTHONPATH", "THESEUS_DEFAULT_AGENT", "THESEUS_JOB_ID"}
+VARIABLES = {
+    "LD_AUDIT",
+    "GLIBC_TUNABLES",
+    "NCCL_PROFILER_PLUGIN",
+    "PYTHONPATH",
+    "THESEUS_DEFAULT_AGENT",
+    "THESEUS_JOB_ID",
+}
 INHERITED_STATE = ("SigBlk", "SigIgn", "SigCgt", "Umask", "Threads", "Cpus_allowed")
 SYMBOLS = ["malloc", "dlopen", "dlsym", "getenv", "__cxa_throw", "ncclGetVersion", "ncclAllReduce", "ncclCommSuspend"]
 # Only Theseus's message names the function.
@@ -29,6 +36,10 @@ REFUSED_CALL = """
 int ncclCommGetAsyncError(void*, int*);
 const char* ncclGetLastError(void*);
 int main(void) { return ncclCommGetAsyncError(0, 0) == 0 || puts(ncclGetLastError(0)) < 0; }
+"""
+EMPTY_GROUP = """
+int ncclGroupStart(void), ncclGroupEnd(void);
+int main(void) { return ncclGroupStart() || ncclGroupEnd(); }
 """
 OURS = "ncclCommGetAsyncError"
 
@@ -132,12 +143,40 @@ def test_theseus_may_lie_in_a_folder_with_a_space(start, tmp_path, folder):
 
 
 def test_a_job_runs_on_its_nccl_if_theseus_does_not_load(start, tmp_path, folder):
+    said = start(compiled(tmp_path / "program", EMPTY_GROUP, *LINKED), LD_AUDIT=shutil.copy(folder / ENTRY, tmp_path))
+    assert said.count("runs without Theseus") == 1
+
+
+def test_a_job_runs_on_an_nccl_that_is_too_old_for_theseus(start, tmp_path):
+    old = machine.FAKE_NCCL.parents[1] / "21504" / "libnccl.so.2"
+    said = start(*RUN, compiled(tmp_path / "program", EMPTY_GROUP, old, f"-Wl,-rpath,{old.parent}"))
+    assert said.count("runs without Theseus: NCCL 2.16.2") == 1
+
+
+@pytest.mark.parametrize("binding", ["lazy", "now"])
+def test_a_second_nccl_keeps_its_calls_of_itself(start, tmp_path, binding):
     source = """
-int ncclGroupStart(void), ncclGroupEnd(void);
-int main(void) { return ncclGroupStart() || ncclGroupEnd(); }
+int ncclCommGetAsyncError(void* comm, int* state) { return 42; }
+int ncclAllReduce(void) { return ncclCommGetAsyncError(0, 0); }
 """
-    said = start(compiled(tmp_path / "program", source, *LINKED), LD_AUDIT=shutil.copy(folder / ENTRY, tmp_path))
-    assert said.count("Theseus does not load") == 1
+    second = compiled(tmp_path / "second.so", source, "-shared", "-fPIC", f"-Wl,-soname,libnccl.so.2,-z,{binding}")
+    program = f"""
+import ctypes, os
+ctypes.CDLL({str(machine.FAKE_NCCL)!r}, os.RTLD_GLOBAL)
+print("returns", ctypes.CDLL({str(second)!r}).ncclAllReduce())
+"""
+    assert "returns 42" in start(*RUN, sys.executable, "-c", program)
+
+
+@pytest.mark.parametrize(("way", "size"), [("linked", 1 << 20), ("preloaded", 1 << 16), ("in a child", 4096)])
+def test_libraries_with_much_thread_local_storage_load(start, tmp_path, way, size):
+    """As jemalloc and ThreadSanitizer have."""
+    source = f"__thread char data[{size}]; char* own(void) {{ return data; }}"
+    library = compiled(tmp_path / "libtls.so", source, "-shared", "-fPIC", "-ftls-model=initial-exec")
+    links = [] if way == "preloaded" else ["-Wl,--no-as-needed", library]
+    program = compiled(tmp_path / "program", REFUSED_CALL, *LINKED, *links)
+    settings = {"LD_PRELOAD": str(library)} if way == "preloaded" else {}
+    assert OURS in start(*RUN, *([program] if way == "linked" else ["env", program]), **settings)
 
 
 def test_an_old_glibc_gets_a_preload_between_the_users_tools_and_the_users_nccl(monkeypatch):
@@ -164,3 +203,11 @@ def test_open_mpi_is_told_to_pass_the_settings_on(tmp_path, kind, words, environ
     mpirun.chmod(0o755)
     command, variables = for_other_hosts([str(mpirun), *words.split()], environment, ["A", "B"])
     assert (command[1:], variables) == (expected.split(), further)
+
+
+def test_a_list_in_the_sites_file_for_open_mpi_is_extended(tmp_path):
+    for name, says in (("mpirun", "(Open MPI)"), ("ompi_info", "mca:mca:base:param:mca_base_env_list:value:C")):
+        (tmp_path / name).write_text(f"#!/bin/sh\necho '{says}'")
+        (tmp_path / name).chmod(0o755)
+    command = [str(tmp_path / "mpirun"), "a"]
+    assert for_other_hosts(command, {}, ["A"]) == (command, {LIST: "C;A"})

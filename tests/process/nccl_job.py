@@ -93,7 +93,15 @@ def exercise(own: Rank, make: Callable[[Any], Array]) -> None:
     rank = own.rank
     own.all_reduce(data := make(np.arange(100) + rank))
     own.expect(data, 2 * np.arange(100) + 1)
-    own.call("ncclAlltoAll", make([rank, rank + 10]), swapped := make([0, 0]), 1)
+    sent, swapped = make([rank, rank + 10]), make([0, 0])
+    if hasattr(nccl, "ncclAlltoAll"):
+        own.call("ncclAlltoAll", sent, swapped, 1)
+    else:  # under `theseus run`, a program has only the functions of its own NCCL
+        own.check(nccl.ncclGroupStart())
+        for peer in range(2):
+            for function, data in ((nccl.ncclSend, sent), (nccl.ncclRecv, swapped)):
+                own.check(function(pointer(data[peer:]), size(1), FLOAT, peer, own.comm, own.stream))
+        own.check(nccl.ncclGroupEnd())
     own.expect(swapped, [10 * rank, 10 * rank + 1])
     for factor, residence in ((np.float32([3]), 1), (make([3]), 0)):
         op = ctypes.c_int()

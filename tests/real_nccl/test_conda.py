@@ -28,7 +28,7 @@ def test_pytorch_imports_and_trains_on_cpus(tmp_path):
     torchrun = [BIN / "torchrun", "--standalone", "--nproc-per-node=2", *script_of(program), "--device=cpu"]
 
     def steps(*launcher):
-        environment = inherited() | {"THESEUS_DEBUG": "INFO"}
+        environment = inherited() | {"NCCL_DEBUG": "INFO"}
         said = subprocess.check_output(
             [*launcher, *torchrun], cwd=tmp_path, env=environment, stderr=subprocess.STDOUT, text=True
         )

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import platform
+import re
+import shutil
+import struct
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -10,12 +13,16 @@ from pathlib import Path
 from theseus_common.entry import ENTRY
 from theseus_common.launching import listable, preloading
 
-__all__ = ["entry_settings", "for_other_hosts"]
+__all__ = ["entry_settings", "for_other_hosts", "room_for_tls"]
 
 # Before it, any library in LD_AUDIT slows down every call between a program's libraries.
 _FIRST_GLIBC_WITH_FREE_AUDITS = (2, 35)
 _MPI_LAUNCHERS = ("mpirun", "mpiexec", "orterun", "prterun")
 _MPI_LIST = "mca_base_env_list"
+_TLS_TUNABLE = "glibc.rtld.optional_static_tls"
+# For the libraries of the command's children, such as jemalloc. A thread with the smallest stack still starts.
+_SPARE_TLS = 8 << 10
+_PT_TLS = 7
 
 
 def entry_settings(environment: Mapping[str, str], ours: Path) -> dict[str, str]:
@@ -26,11 +33,42 @@ def entry_settings(environment: Mapping[str, str], ours: Path) -> dict[str, str]
     return {"LD_AUDIT": ":".join([*others, listable(ours.with_name(ENTRY), ":")])}
 
 
+def _output_of(*command: str) -> str:
+    if shutil.which(command[0]) is None:
+        return ""
+    return subprocess.run(command, capture_output=True, text=True, errors="surrogateescape", check=False).stdout
+
+
+def _tls_bytes(library: str) -> int:
+    with open(library, "rb") as file:
+        offset, size, count = struct.unpack("32xQ14xHH", file.read(58))
+        file.seek(offset)
+        segments = struct.iter_unpack("I36xQQ", file.read(size * count))
+    return sum(length + alignment for kind, length, alignment in segments if kind == _PT_TLS)
+
+
+def room_for_tls(environment: Mapping[str, str], program: str) -> dict[str, str]:
+    """Returns the variable that leaves room for the thread-local storage of preloaded and linked libraries.
+
+    Under LD_AUDIT, glibc sizes that storage before it has seen them, and a program with too much would not start.
+    """
+    listing = _output_of("ldd", "/bin/sh", shutil.which(program) or program)
+    libraries = set(re.findall(r"^\t(?:\S+ => )?(/.+) \(0x\w{9,}\)$", listing, re.M))  # those of 64 bits
+    tunables = [each for each in environment.get("GLIBC_TUNABLES", "").split(":") if each]
+    users = [int(found[1]) for each in tunables if (found := re.fullmatch(rf"{_TLS_TUNABLE}=(\d+)", each))]
+    room = sum(map(_tls_bytes, libraries)) + max([_SPARE_TLS, *users])
+    return {"GLIBC_TUNABLES": ":".join([*tunables, f"{_TLS_TUNABLE}={room}"])}
+
+
 def _is_open_mpi(program: str) -> bool:
-    if not Path(program).name.startswith(_MPI_LAUNCHERS):
-        return False
-    said = subprocess.run([program, "--version"], capture_output=True, text=True, errors="replace", check=False).stdout
-    return any(name in said for name in ("Open MPI", "OpenRTE", "PRRTE"))
+    is_launcher = Path(program).name.startswith(_MPI_LAUNCHERS)
+    return is_launcher and re.search("Open MPI|OpenRTE|PRRTE", _output_of(program, "--version")) is not None
+
+
+def _list_in_files(launcher: str) -> str:
+    info = Path(shutil.which(launcher) or launcher).with_name("ompi_info")
+    said = _output_of(str(info), "--parsable", "--param", "mca", "base", "--level", "9")
+    return "".join(re.findall(f":{_MPI_LIST}:value:(.*)", said)).strip('"')
 
 
 def for_other_hosts(
@@ -44,7 +82,7 @@ def for_other_hosts(
     if _MPI_LIST in words[:-1]:
         words[words.index(_MPI_LIST) + 1] += ";" + ";".join(names)
         return words, {}
-    if listed := environment.get(f"OMPI_MCA_{_MPI_LIST}"):
+    if listed := environment.get(f"OMPI_MCA_{_MPI_LIST}") or _list_in_files(words[0]):
         return words, {f"OMPI_MCA_{_MPI_LIST}": ";".join([listed, *names])}
     options = [word for name in names for word in ("-x", name)]
     # A colon begins the options of a further program.

@@ -19,7 +19,7 @@ from theseus_common.launching import preloading, replace_process
 from theseus_py import AGENT_COMMAND, settings
 from theseus_py.cli.check import check_before_job
 from theseus_py.cli.console import Failure
-from theseus_py.cli.entering import entry_settings, for_other_hosts
+from theseus_py.cli.entering import entry_settings, for_other_hosts, room_for_tls
 from theseus_py.cli.profiler import profiler_settings, real_nccl, warn_of_old_nccl
 from theseus_py.cli.topo import near_nics_setting
 from theseus_py.drop_in import NET_PLUGIN, PROFILER, has_driver, library_path
@@ -103,6 +103,8 @@ def run(  # lizard forgives: its parameters are the command's options
         changes["THESEUS_HEALING"] = "off"
     if near_nics:
         changes["THESEUS_NICS"] = near_nics_setting(environment)
+    if "LD_AUDIT" in changes:
+        changes |= room_for_tls(environment, command[0])
     command, passing = for_other_hosts(command, environment, changes)
     changes |= passing
     if dry_run:

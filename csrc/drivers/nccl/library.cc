@@ -10,12 +10,10 @@
 #include "base/log.h"
 #include "drivers/dynamic_section.h"
 #include "drivers/nccl/rebind.h"
+#include "drivers/nccl/versions.h"
 
 namespace theseus::nccl {
 namespace {
-
-constexpr int kOldest = 21602;
-constexpr int kNextMajor = 30000;
 
 std::atomic<const Library*> library_in_use{nullptr};
 
@@ -30,8 +28,8 @@ Result<int> check(void* handle, const std::string& path) {
   const auto get_version = reinterpret_cast<int (*)(int*)>(dlsym(handle, "ncclGetVersion"));
   int version = 0;
   if (get_version == nullptr || get_version(&version) != 0) return Status::usage(path + " is not NCCL");
-  if (version < kOldest || version >= kNextMajor) {
-    return Status::usage(path + " is NCCL " + version_text(version) + "; 2.16.2 to any later 2.x is needed");
+  if (!is_supported(version)) {
+    return Status::usage(path + " is NCCL " + version_text(version) + "; " + kSupportedVersions);
   }
   THESEUS_TRY(bind_to_itself(handle));
   vacate_log_file();

@@ -35,14 +35,13 @@ size_t count_symbols(const link_map& library) {
 
 Function* function_named(std::string_view name) {
   if (name.starts_with("pnccl")) name.remove_prefix(1);
-  // These need no communicator. The program must see the version of its own NCCL.
-  if (!name.starts_with("nccl") || name == "ncclGetVersion" || name == "ncclGetErrorString") return nullptr;
+  if (!name.starts_with("nccl")) return nullptr;
   const auto found = std::ranges::find_if(functions(), [name](const Function& each) { return each.name == name; });
   return found == functions().end() ? nullptr : &*found;
 }
 
 // Nothing is bound to the library yet, and every later lookup reads this table: a relocation, dlsym, or RTLD_NEXT.
-void redirect(const link_map& library) {
+void edit_symbols(const link_map& library, bool is_first) {
   const std::span own(dynamic_table<ElfW(Sym)>(library, DT_SYMTAB), count_symbols(library));
   auto* const copy = static_cast<ElfW(Sym)*>(std::malloc(own.size_bytes()));
   if (copy == nullptr) return;
@@ -51,7 +50,14 @@ void redirect(const link_map& library) {
   for (ElfW(Sym) & symbol : std::span(copy, own.size())) {
     Function* const function = symbol.st_shndx == SHN_UNDEF ? nullptr : function_named(names + symbol.st_name);
     if (function == nullptr) continue;
+    if (!is_first) {
+      symbol.st_other = STV_PROTECTED;  // its calls of itself would reach the first one's stubs
+      continue;
+    }
     function->original = reinterpret_cast<void*>(library.l_addr + symbol.st_value);
+    // These need no communicator. The program must see the version of its own NCCL.
+    if (const std::string_view name = function->name; name == "ncclGetVersion" || name == "ncclGetErrorString")
+      continue;
     symbol.st_value = reinterpret_cast<uintptr_t>(function->stub) - library.l_addr;
   }
   dynamic_entry(library, DT_SYMTAB)->d_un.d_ptr = reinterpret_cast<uintptr_t>(copy);
@@ -79,10 +85,10 @@ char* la_objsearch(const char* name, uintptr_t* /*cookie*/, unsigned flag) {
 
 unsigned la_objopen(link_map* library, Lmid_t space, uintptr_t* cookie) {
   using namespace theseus::entry;
-  if (redirected == nullptr && space == LM_ID_BASE && theseus::names(*library, DT_SONAME, kNcclFile) &&
+  if (space == LM_ID_BASE && theseus::names(*library, DT_SONAME, kNcclFile) &&
       !theseus::names(*library, DT_NEEDED, kRuntimeFile)) {
-    redirected = cookie;
-    redirect(*library);
+    if (redirected == nullptr) redirected = cookie;
+    edit_symbols(*library, redirected == cookie);
   }
   return 0;  // no binding is to be reported
 }

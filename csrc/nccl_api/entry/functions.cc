@@ -5,7 +5,9 @@
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
+#include <initializer_list>
 
+#include "drivers/nccl/versions.h"
 #include "nccl_api/include/nccl.h"
 #include "nccl_api/include/nccl_device.h"
 
@@ -28,12 +30,26 @@ Function all[] = {
 #include "nccl_api/nccl_api.def"
 };
 
+// A program for host memory, or one that names a device or another NCCL, does not need the one that it has loaded.
+bool needs_an_unsupported_nccl() {
+  for (const char* name : {"_THESEUS_HAS_NO_GPU", "THESEUS_DEVICE", "THESEUS_NCCL"}) {
+    if (const char* const value = std::getenv(name); value != nullptr && *value != '\0') return false;
+  }
+  const auto get_version = reinterpret_cast<decltype(&ncclGetVersion)>(all[kncclGetVersion].original);
+  int version = 0;
+  return get_version != nullptr && get_version(&version) == ncclSuccess && !nccl::is_supported(version);
+}
+
 // If Theseus does not load, as with an older C++ runtime than it was built for, the job runs on its NCCL alone.
 [[gnu::noinline]] void* find_target(Function& function) {
   static std::atomic<bool> has_failed = false;
-  void* const library = has_failed ? nullptr : dlmopen(LM_ID_BASE, beside_entry(kNcclFile), RTLD_NOW);
+  const bool is_left_out = has_failed || needs_an_unsupported_nccl();
+  void* const library = is_left_out ? nullptr : dlmopen(LM_ID_BASE, beside_entry(kNcclFile), RTLD_NOW);
   if (library != nullptr) return function.target = dlsym(library, function.name);
-  if (!has_failed.exchange(true)) std::fprintf(stderr, "theseus: warning: Theseus does not load: %s\n", dlerror());
+  if (!has_failed.exchange(true)) {
+    std::fprintf(stderr, "theseus: warning: this process runs without Theseus: %s\n",
+                 is_left_out ? nccl::kSupportedVersions : dlerror());
+  }
   if (function.original == nullptr) std::abort();
   return function.target = function.original;
 }
