@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from benchmarks.rigs.cluster import OVER_PLUGIN, THESEUS, WATCHED
@@ -34,6 +35,11 @@ class Setup:
 
     layout: str = "2x2"
     network: str = "tcp"
+
+    def healable(self, columns: Iterable[str], stack: str) -> list[str]:
+        """Returns the columns without those whose fault ends a job on the net plugin, as it does on NCCL alone."""
+        ending = {"verbs": ("down",), "wrapped": ("dead", "down")}.get(self.network, ())
+        return [each for each in columns if stack == "kernels" or each not in ending]
 
     def hosts_for(self, program: Program, rate: float | None) -> Training:
         """They get more GPUs if the program needs them."""

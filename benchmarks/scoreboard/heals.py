@@ -179,7 +179,7 @@ def show(stores: list[Store], given: argparse.Namespace, machine: dict[str, obje
     """Prints the chosen cells, and returns the exit status."""
     cells: dict[str, Verdict | None] = {}
     summary = []
-    for store, column in product(stores, given.columns):
+    for store, column in ((each, one) for each in stores for one in each.setup.healable(given.columns, given.stack)):
         name = f"{store.setup.layout} {store.setup.network}, {column}"
         group = {f"{name}, {row}": _stored_verdict(store, given.stack, row, column) for row in given.rows}
         cells |= group
@@ -231,7 +231,8 @@ def main() -> int:
     for setup, (stack, measure) in product(setups, passes[:1] if given.only_baselines else passes):
         log = given.folder / f"{stack}.{setup.layout}.{setup.network}.log"
         try:
-            measure(Store(given.folder, setup), given, log)
+            if columns := setup.healable(given.columns, given.stack):
+                measure(Store(given.folder, setup), argparse.Namespace(**vars(given) | {"columns": columns}), log)
         except (JobError, OSError, TestbedError, subprocess.CalledProcessError) as error:
             print(f"{error}: see {log}, and continue with --keep all", file=sys.stderr)
     stores = [Store(given.folder, setup) for setup in setups]

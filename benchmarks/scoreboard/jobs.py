@@ -239,6 +239,9 @@ def main() -> int:
     given = parse_with_store(made, keep="none", patience=20)
     given.rows = list(dict.fromkeys(given.rows or (["ddp"] if given.quick else ROWS)))
     given.columns = given.columns or (["healthy"] if given.quick else list(COLUMNS))
+    given.columns = Setup(given.layout, given.network).healable(given.columns, given.stack)
+    if not given.columns:
+        made.error(f"these faults end a job on the network {given.network}: choose other columns")
     if (why := lacking(given.network == "verbs")) is not None:
         print(why, file=sys.stderr)
         return 2

@@ -45,6 +45,8 @@ bool read_settings_file(const std::string& path, SettingsFileValues& values, std
   if (bytes->find('\0') != std::string::npos) {
     warnings.push_back(path + " has zero bytes, as UTF-16 does, and neither NCCL nor Theseus reads a line beyond one;" +
                        " save it as UTF-8 without a byte order mark");
+    // So that a secret in it is refused, and not left out.
+    if (ignored != nullptr) std::erase(ignored->emplace_back(*bytes), '\0');
   }
   std::istringstream lines(*bytes);
   int number = 0;
@@ -55,9 +57,10 @@ bool read_settings_file(const std::string& path, SettingsFileValues& values, std
     const size_t equal = line.find('=');
     const bool is_comment = trimmed(line).starts_with('#');
     const bool is_setting = !is_comment && equal != std::string::npos && is_name(line.substr(0, equal));
-    if (is_setting) values.try_emplace(line.substr(0, equal), line.substr(equal + 1, kLongestFileValue));
+    const bool hides_lines = line.find('\r') != std::string::npos;  // among which may be a secret
+    if (is_setting && !hides_lines)
+      values.try_emplace(line.substr(0, equal), line.substr(equal + 1, kLongestFileValue));
     const bool names_one = line.find("THESEUS_") != std::string::npos || line.find("NCCL_") != std::string::npos;
-    const bool hides_lines = line.find('\r') != std::string::npos;
     const std::string place = path + ", line " + std::to_string(number);
     if (names_one && is_setting && has_shell_syntax(line.substr(equal + 1))) {
       warnings.push_back(place + ", has blanks, quotes or a comment, which NCCL takes for a part of the value");

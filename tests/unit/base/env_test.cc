@@ -255,9 +255,13 @@ TEST_F(Settings, FilesAreReadAsNcclReadsThem) {
   for (const char c : text) wide += {c, '\0'};
   EXPECT_EQ(read(wide), "||1");
   EXPECT_TRUE(warned("UTF-16"));
-  read("export THESEUS_JOIN_SECRET=hunter2\n");
-  EXPECT_FALSE(CommSettings::take().status().ok());
-  EXPECT_FALSE(warned("hunter2"));
+  const std::string secret = "THESEUS_JOIN_SECRET=hunter2";
+  for (const char c : "\n" + secret) wide += {c, '\0'};
+  for (const std::string& unread : {"export " + secret, wide, "NCCL_SOCKET_FAMILY=AF_INET\r" + secret + "\r"}) {
+    read(unread);
+    EXPECT_FALSE(CommSettings::take().status().ok());
+    EXPECT_FALSE(warned("hunter2"));
+  }
   unlink(path.c_str());
   set("NCCL_CONF_FILE", "/dev/zero");
   EXPECT_TRUE(warned("limit of 1 MiB"));
