@@ -54,7 +54,7 @@ struct PciPlace {
 PciDistance pci_distance(const PciPlace& a, const PciPlace& b);
 // "PXB".
 std::string_view name_of(PciDistance distance);
-// A value of NCCL_NET_GDR_LEVEL: such a name in any case, or its number.
+// A value of NCCL_NET_GDR_LEVEL as the settings give it: such a name in capitals.
 Result<PciDistance> parse_pci_distance(std::string_view text);
 
 // "10.0.0.1" or "fe80::1".
