@@ -89,7 +89,7 @@ BUGS = (
         '"THESEUS_DEFAULT_AGENT"',
         '"THESEUS_AGENT"',
         "unit/cli/test_commands.py",
-        "test_run_keeps_other_preloads_and_the_job",
+        "test_run_keeps_the_job_and_the_agent",
     ),
     Bug(
         "a restored NIC of the testbed stays dead",

@@ -1,4 +1,4 @@
-"""The ranks of tests/abi/test_auto.py: a program for NCCL and CUDA that knows nothing of Theseus."""
+"""The ranks of tests/abi/test_auto.py: a program that knows only NCCL and CUDA."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ import signal
 import sys
 from collections.abc import Callable
 from ctypes import byref, c_void_p
-from pathlib import Path
 from typing import Any
 
 import numpy as np
-from abi.binding import IN_PROGRESS, SUM, Array, Config, Nccl, UniqueId, pointer, size
+from abi.binding import IN_PROGRESS, SUM, Array, Config, Nccl, UniqueId, library_folder, pointer, size
 
 FLOAT = 7
 cuda = ctypes.CDLL("libcuda.so.1")
-nccl = Nccl(Path())
+# As a relinked program does. Under `theseus run` the bare name would give the fake, which lacks many functions.
+nccl = Nccl(library_folder())
 # By its path, as PyTorch loads it: its calls of its own functions then lead to the preloaded library.
 real_nccl = ctypes.CDLL(f"{os.environ['LD_LIBRARY_PATH'].split(':')[1]}/libnccl.so.2")
 
@@ -93,15 +93,7 @@ def exercise(own: Rank, make: Callable[[Any], Array]) -> None:
     rank = own.rank
     own.all_reduce(data := make(np.arange(100) + rank))
     own.expect(data, 2 * np.arange(100) + 1)
-    sent, swapped = make([rank, rank + 10]), make([0, 0])
-    if hasattr(nccl, "ncclAlltoAll"):
-        own.call("ncclAlltoAll", sent, swapped, 1)
-    else:  # under `theseus run`, a program has only the functions of its own NCCL
-        own.check(nccl.ncclGroupStart())
-        for peer in range(2):
-            for function, data in ((nccl.ncclSend, sent), (nccl.ncclRecv, swapped)):
-                own.check(function(pointer(data[peer:]), size(1), FLOAT, peer, own.comm, own.stream))
-        own.check(nccl.ncclGroupEnd())
+    own.call("ncclAlltoAll", make([rank, rank + 10]), swapped := make([0, 0]), 1)
     own.expect(swapped, [10 * rank, 10 * rank + 1])
     for factor, residence in ((np.float32([3]), 1), (make([3]), 0)):
         op = ctypes.c_int()
