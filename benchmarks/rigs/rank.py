@@ -137,6 +137,9 @@ def main(function: str, folder: str, arguments: str) -> None:
     module, name = function.rsplit(".", 1)
     rank = Rank(Path(folder))
     result = getattr(importlib.import_module(module), name)(rank, **json.loads(arguments))
+    if entry := os.environ.get("LD_AUDIT"):
+        ours = Path(entry).with_name("libnccl.so.2").resolve()
+        assert str(ours) in Path("/proc/self/maps").read_text(), "no call has reached Theseus"
     (rank.folder / f"result{rank.number}").write_text(json.dumps(result))
     rank.meet()
 

@@ -87,6 +87,7 @@ class Training(Cluster):
         super().__init__(real_nccl.release(nccl), hosts, gpus, rate, verbs)
         self.folder, self._verbs = self._root, verbs
         self._site: dict[str, str] = {}
+        self._is_under_theseus = False
         # Only the programs: the checkout itself would also give the ranks Theseus's Python package.
         (self.folder / "benchmarks").symlink_to(ROOT / "benchmarks")
 
@@ -99,7 +100,7 @@ class Training(Cluster):
 
     def on_gpus(self, script: Sequence[str], launcher: Sequence[str] = THESEUS_RUN, flops: float = 0) -> None:
         """Starts torchrun on each host, behind `launcher`. `flops`: the speed of a GPU's matrix products."""
-        shape = self.bed.shape
+        shape, self._is_under_theseus = self.bed.shape, launcher == THESEUS_RUN
         hosts = [self._environment(host, flops) for host in range(shape.hosts)]
         python = cuda_torch.python_for(self.release.folder.name)
         torchrun = [str(python.with_name("torchrun")), f"--master-addr={shape.management_address(0)}"]
@@ -109,6 +110,7 @@ class Training(Cluster):
 
     def on_gloo(self, script: Sequence[str]) -> None:
         """Starts the same ranks on CPUs, with this Python's PyTorch and nothing of the emulator."""
+        self._is_under_theseus = False
         self.job = self.bed.launch(
             ["env", "-C", str(self.folder), sys.executable, *script, "--device=cpu"],
             ranks_per_host=self.ranks_per_host,
@@ -135,6 +137,8 @@ class Training(Cluster):
             self.job.wait(limit)
         except (JobFailed, TimeoutError) as error:
             raise AssertionError(f"{error}:\n{self.said(60 * self.ranks)}") from None  # torchrun says much for each
+        if self._is_under_theseus:
+            assert any("GPU calls run on" in line for _, line in self.lines), f"Theseus has not run:\n{self.said()}"
 
     def slow_gpu(self, host: int, gpu: int, factor: float) -> None:
         """Makes a GPU's computation take so many times as long."""
