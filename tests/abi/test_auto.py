@@ -253,6 +253,9 @@ def test_an_unchanged_torch_job(checked: Machine, folder: Path, python: str, way
         launcher = [python, "-c", f"import theseus_py, runpy; runpy.run_module({torchrun[0]!r}, run_name='__main__')"]
         command = [*launcher, *torchrun[1:], "--no-python", python, "-c", f"import theseus_py\n{job.read_text()}"]
     else:
+        # PyTorch loads its own NCCL, and the calls go to the fake.
+        settings["LD_LIBRARY_PATH"] = f"{gpu_machine.LIBRARIES}:{runtime['LD_LIBRARY_PATH']}"
+        settings["THESEUS_NCCL"] = str(gpu_machine.FAKE_NCCL)
         command = [*THESEUS, "run", "--tune", "--", python, "-m", *torchrun, str(job)]
     done = checked.run(*command, **settings)
     assert done.returncode == 0, done.stderr
