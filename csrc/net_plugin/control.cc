@@ -127,7 +127,7 @@ bool Control::answers() {
   return false;
 }
 
-// Destructors call this, and shared_from_this() may throw.
+// Destructors call this and send(), and shared_from_this() may throw.
 void Control::close(std::string why) {
   process_.server->loop().post([self = weak_from_this().lock(), why = std::move(why)] {
     self->end(why);
@@ -145,7 +145,7 @@ void Control::listen(Listener listener) {
 
 void Control::send(uint32_t type, std::string payload) {
   process_.server->loop().post(
-      [self = shared_from_this(), type, payload = std::move(payload)] { self->send_now(type, payload); });
+      [self = weak_from_this().lock(), type, payload = std::move(payload)] { self->send_now(type, payload); });
 }
 
 void Control::send_now(uint32_t type, std::string_view payload) {

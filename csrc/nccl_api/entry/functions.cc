@@ -75,11 +75,13 @@ const char* beside_entry(const char* name) {
 
 extern "C" {
 
+// NOLINTBEGIN(bugprone-macro-parentheses): they are parts of a declaration and of a call
 #define NCCL_FUNCTION(disposition, version, type, name, parameters, arguments)                              \
   type name parameters {                                                                                    \
     return reinterpret_cast<decltype(&name)>(theseus::entry::target_of(theseus::entry::k##name)) arguments; \
   }
 #include "nccl_api/nccl_api.def"
+// NOLINTEND(bugprone-macro-parentheses)
 
 // For libtheseus, which looks functions up in the program's NCCL, and finds these stubs.
 void* theseusOriginal(void* stub) {

@@ -192,13 +192,13 @@ class NetCheck {
   Status await_turn(const cuda::DeviceInfo& gpu, const NetVerdict& verdict) {
     constexpr auto kPause = std::chrono::milliseconds(100);
     const Deadline patience = deadline_.at_most(deadline_.remaining() / 2);
-    for (turn_.emplace(gpu, team_.id);; std::this_thread::sleep_for(kPause)) {
+    for (auto& turn = turn_.emplace(gpu, team_.id);; std::this_thread::sleep_for(kPause)) {
       const CheckMessage busy = patience.expired()
                                     ? CheckMessage{CheckKind::Failed, "other communicators' checks have kept its GPU"}
                                     : CheckMessage{CheckKind::Busy};
-      THESEUS_TRY(share(turn_->take() ? verdict.read() : busy));
+      THESEUS_TRY(share(turn.take() ? verdict.read() : busy));
       if (!any_is(CheckKind::Busy) || any_is(CheckKind::Failed) || any_is(CheckKind::Unfit)) return {};
-      turn_->release();
+      turn.release();
     }
   }
 
