@@ -52,7 +52,7 @@ void WrappedEnd::close() {
     claim_.reset();
     control_->send(kClosed, {});
   }
-  linger(shared_from_this());
+  linger(weak_from_this().lock());  // a destructor calls this, and shared_from_this() may throw
   counted_.reset();
   settle_lingering();
 }
