@@ -1,10 +1,10 @@
 #include "net_plugin/site/library.h"
 
-#include <span>
 #include <sstream>
 #include <vector>
 
 #include "base/env.h"
+#include "drivers/loaded.h"
 #include "drivers/nccl/library.h"
 #include "drivers/nccl/net_plugin.h"
 #include "drivers/nccl/plugin_library.h"
@@ -28,13 +28,11 @@ nccl::OpenLibrary open_from_nccls_path(const std::string& name, int flags) {
   const nccl::Library* const real = nccl::Library::in_use();
   if (real == nullptr || name.find('/') != std::string::npos) return nullptr;
   const nccl::OpenLibrary handle(dlopen(real->path().c_str(), RTLD_LAZY | RTLD_NOLOAD));
-  Dl_serinfo sizes{};
-  if (handle == nullptr || dlinfo(handle.get(), RTLD_DI_SERINFOSIZE, &sizes) != 0) return nullptr;
-  std::vector<Dl_serinfo> room(sizes.dls_size / sizeof sizes + 1, sizes);
-  if (dlinfo(handle.get(), RTLD_DI_SERINFO, room.data()) != 0) return nullptr;
-  for (const std::string& file : {"/" + name, "/libnccl-net-" + name + ".so"}) {
-    for (const Dl_serpath& folder : std::span(static_cast<const Dl_serpath*>(room[0].dls_serpath), sizes.dls_cnt)) {
-      if (void* const library = dlopen((folder.dls_name + file).c_str(), flags)) return nccl::OpenLibrary(library);
+  if (handle == nullptr) return nullptr;
+  const std::vector<std::filesystem::path> folders = search_path_of(handle.get());
+  for (const std::string& file : {name, "libnccl-net-" + name + ".so"}) {
+    for (const std::filesystem::path& folder : folders) {
+      if (void* const library = dlopen((folder / file).c_str(), flags)) return nccl::OpenLibrary(library);
     }
   }
   return nullptr;
